@@ -6,6 +6,7 @@ mod batch;
 mod cursor;
 mod directory;
 mod engine;
+mod lookups;
 mod observe;
 mod off_thread;
 mod scope;
@@ -34,6 +35,7 @@ use tables::Table;
 
 pub use batch::Batch;
 pub use cursor::{Cursor, End};
+pub use lookups::{Lookups, Neighbours};
 pub use observe::observe_writes;
 pub(crate) use off_thread::{off_thread, spawn_off_thread};
 pub use scope::Scope;
@@ -109,14 +111,8 @@ pub enum Caching {
 pub trait Rows {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// Rows by their keys, in the order of `keys`. Costs less per row than [`Rows::get`], and least
-    /// if the keys are sorted.
-    fn get_all(
-        &self,
-        table: Table,
-        keys: &[&[u8]],
-        caching: Caching,
-    ) -> Result<Vec<Option<Bytes>>, Error>;
+    /// For reading many rows of a table by their keys; costs least in the order of the keys.
+    fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_>;
 
     /// The newest version of a user key at or before a revision, tombstones included. `key` is
     /// [`tables::escaped`].

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::history;
 use crate::storage::{
-    Caching, Cursor, End, Error, Rows, Snapshot,
+    Caching, Cursor, End, Error, Neighbours, Rows, Snapshot,
     tables::{self, Table, VersionRow},
 };
 use base::{
@@ -18,9 +18,8 @@ use base::{
 /// Rows to step over before trying a seek: a seek costs about as much as this many steps.
 const NEAR: usize = 8;
 
-/// Versions that are read from the store at once: enough to save time, and few enough that the
-/// blocks held meanwhile stay small.
-pub(super) const READ_AT_ONCE: usize = 256;
+/// Revisions that two changes may be apart to count as neighbours in the table of revisions.
+const NEAR_REVISIONS: i64 = 6;
 
 /// A version of a key that is not a tombstone, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,24 +65,39 @@ pub fn read_all(
     rows: &dyn Rows,
     caching: Caching,
 ) -> Result<Vec<KeyValue>, Error> {
-    if let [at] = changes {
-        let row = rows.get(Table::Revisions, &tables::revision_key(*at))?;
-        return Ok(vec![decode_change(*at, row)?]);
-    }
-    // Neighbours in the table of revisions are read together.
-    let mut order: Vec<usize> = (0..changes.len()).collect();
-    order.sort_unstable_by_key(|number| changes[*number]);
+    Ok(read_within(changes, rows, caching, usize::MAX)?.expect("no memory holds more"))
+}
+
+/// The same, or `None` as soon as more than `bytes_max` have been read and more is to come. A
+/// single change is always read.
+pub(super) fn read_within(
+    changes: &[SubRevision],
+    rows: &dyn Rows,
+    caching: Caching,
+    bytes_max: usize,
+) -> Result<Option<Vec<KeyValue>>, Error> {
+    let mut order: Vec<(SubRevision, usize)> = changes.iter().copied().zip(0..).collect();
+    order.sort_unstable();
     let mut kvs = vec![KeyValue::default(); changes.len()];
-    for numbers in order.chunks(READ_AT_ONCE) {
-        let keys: Vec<_> =
-            numbers.iter().map(|number| tables::revision_key(changes[*number])).collect();
-        let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_slice()).collect();
-        let found = rows.get_all(Table::Revisions, &keys, caching)?;
-        for (number, row) in numbers.iter().zip(found) {
-            kvs[*number] = decode_change(changes[*number], row)?;
+    let mut lookups = rows.lookups(Table::Revisions, caching);
+    let (mut bytes, mut is_preceded) = (0, false);
+    for (place, (at, number)) in order.iter().enumerate() {
+        if bytes > bytes_max {
+            return Ok(None);
         }
+        let next = order.get(place + 1).map(|(next, _)| next.main.get());
+        let is_followed = next.is_some_and(|next| next - at.main.get() <= NEAR_REVISIONS);
+        let neighbours = match (is_preceded, is_followed) {
+            (true, _) => Neighbours::Precede,
+            (false, true) => Neighbours::Follow,
+            (false, false) => Neighbours::None,
+        };
+        is_preceded = is_followed;
+        let row = lookups.get(&tables::revision_key(*at), neighbours)?;
+        bytes += row.as_ref().map_or(0, Bytes::len);
+        kvs[*number] = decode_change(*at, row)?;
     }
-    Ok(kvs)
+    Ok(Some(kvs))
 }
 
 fn decode_change(at: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {

@@ -25,8 +25,13 @@ use base::{
 /// one read.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Keys that are read before their size is known.
+/// Bytes at which a read is given up, because its values are larger than the previous ones. A read
+/// exceeds this by up to one value.
+const READ_BYTES_MAX: usize = 2 * PAGE_BYTES;
+
+/// Keys of the first read, and of any: neighbours in the store cost less when read together.
 const FIRST_READ: usize = 32;
+const READ_KEYS_MAX: usize = 256;
 
 /// Bytes that an answer may read before it counts as long and bypasses the cache, which holds
 /// thirty times as much.
@@ -39,6 +44,8 @@ pub struct Pages {
     request: RangeRequest,
     newest: Revision,
     at: Revision,
+    /// Keys that have been found and counted but not read; they come before `rest`.
+    found: Vec<SubRevision>,
     rest: Rest,
     /// Keys that the limit still allows.
     left: usize,
@@ -80,6 +87,7 @@ impl Pages {
             request: request.clone(),
             newest: head.revision,
             at: head.readable(request.revision)?,
+            found: Vec::new(),
             rest: Rest::Range(of(request)),
             left: if request.count_only { 0 } else { limit(request).unwrap_or(usize::MAX) },
             more: false,
@@ -98,9 +106,16 @@ impl Pages {
     /// Returns the next keys; empty only if nothing is left.
     pub(super) fn next(&mut self, rows: &dyn Rows) -> Result<Vec<KeyValue>, Error> {
         let mut page = Page::default();
+        self.read_found(rows, &mut page)?;
+        if page.is_full() {
+            return Ok(page.kvs);
+        }
         self.rest = match std::mem::replace(&mut self.rest, Rest::Nothing) {
             Rest::Range(range) => self.walk(rows, &range, &mut page)?,
-            Rest::Chosen(chosen, from) => self.take(rows, chosen, from, &mut page)?,
+            Rest::Chosen(chosen, from) => {
+                let from = from + self.read(rows, &chosen[from..], &mut page)?;
+                if from < chosen.len() { Rest::Chosen(chosen, from) } else { Rest::Nothing }
+            }
             Rest::Nothing => Rest::Nothing,
         };
         Ok(page.kvs)
@@ -113,7 +128,7 @@ impl Pages {
 
     /// Whether all keys have been read.
     pub fn are_done(&self) -> bool {
-        matches!(self.rest, Rest::Nothing)
+        self.found.is_empty() && matches!(self.rest, Rest::Nothing)
     }
 
     /// The answer without its keys, once they have been read.
@@ -126,10 +141,9 @@ impl Pages {
     /// Fills a page with keys of a range, and returns what is left of the range.
     fn walk(&mut self, rows: &dyn Rows, range: &KeyRange, page: &mut Page) -> Result<Rest, Error> {
         let mut live = Live::over(rows, range, self.at)?;
-        let mut found = Vec::new();
         while let Some(version) = live.step()? {
             // Once no more keys are wanted, the rest still count.
-            if page.bytes >= PAGE_BYTES && self.left > 0 {
+            if page.is_full() && self.left > 0 {
                 return Ok(Rest::Range(KeyRange::from_wire(
                     live.key()?,
                     self.request.range_end.clone(),
@@ -148,48 +162,50 @@ impl Pages {
                 page.add(version.key_only(live.key()?));
                 continue;
             }
-            found.push(version.at);
-            if found.len() == self.read_at_once {
-                self.read(rows, &found, page)?;
-                found.clear();
+            self.found.push(version.at);
+            if self.found.len() >= self.read_at_once {
+                self.read_found(rows, page)?;
             }
         }
-        self.read(rows, &found, page)?;
+        self.read_found(rows, page)?;
         Ok(Rest::Nothing)
     }
 
-    /// Fills a page with the chosen keys from a position on, and returns what is left of them.
-    fn take(
-        &mut self,
-        rows: &dyn Rows,
-        chosen: Arc<[SubRevision]>,
-        mut from: usize,
-        page: &mut Page,
-    ) -> Result<Rest, Error> {
-        while from < chosen.len() && page.bytes < PAGE_BYTES {
-            let end = chosen.len().min(from + self.read_at_once);
-            self.read(rows, &chosen[from..end], page)?;
-            from = end;
-        }
-        Ok(if from < chosen.len() { Rest::Chosen(chosen, from) } else { Rest::Nothing })
+    /// Leaves keys in `found` only if the page is full.
+    fn read_found(&mut self, rows: &dyn Rows, page: &mut Page) -> Result<(), storage::Error> {
+        let mut found = std::mem::take(&mut self.found);
+        let read = self.read(rows, &found, page)?;
+        found.drain(..read);
+        self.found = found;
+        Ok(())
     }
 
+    /// Reads the first of these changes until the page is full, and returns how many.
     fn read(
         &mut self,
         rows: &dyn Rows,
         changes: &[SubRevision],
         page: &mut Page,
-    ) -> Result<(), storage::Error> {
-        let caching = if self.read_bytes < LONG_BYTES { Caching::Fill } else { Caching::Spare };
-        let before = self.read_bytes;
-        for kv in index::read_all(changes, rows, caching)? {
-            self.read_bytes += size(&kv);
-            page.add(if self.request.keys_only { without_value(&kv) } else { kv });
+    ) -> Result<usize, storage::Error> {
+        let mut done = 0;
+        while done < changes.len() && !page.is_full() {
+            let part = &changes[done..changes.len().min(done + self.read_at_once)];
+            let caching = if self.read_bytes < LONG_BYTES { Caching::Fill } else { Caching::Spare };
+            let Some(kvs) = index::read_within(part, rows, caching, READ_BYTES_MAX)? else {
+                self.read_at_once = 1;
+                continue;
+            };
+            let bytes: usize = kvs.iter().map(size).sum();
+            for kv in kvs {
+                page.add(if self.request.keys_only { without_value(&kv) } else { kv });
+            }
+            done += part.len();
+            self.read_bytes += bytes;
+            // It grows in steps, so that one small value among large ones wastes little.
+            let most = READ_KEYS_MAX.min(2 * self.read_at_once);
+            self.read_at_once = most.min(PAGE_BYTES * part.len() / bytes + 1);
         }
-        if let Some(each) = (self.read_bytes - before).checked_div(changes.len()) {
-            self.read_at_once = (PAGE_BYTES / each + 1).min(index::READ_AT_ONCE);
-        }
-        Ok(())
+        Ok(done)
     }
 
     /// Finds all keys of the range and chooses the first ones in the requested order.
@@ -222,6 +238,10 @@ impl Pages {
 }
 
 impl Page {
+    fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES
+    }
+
     fn add(&mut self, kv: KeyValue) {
         self.bytes += size(&kv);
         self.kvs.push(kv);

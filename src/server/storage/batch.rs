@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rocksdb::{DBRawIterator, WriteBatch};
 
 use super::{
-    Caching, Cursor, End, Error, Found, Rows, Snapshot,
+    Caching, Cursor, End, Error, Found, Lookups, Rows, Snapshot,
     cursor::Overlay,
     sizes::Counted,
     snapshot,
@@ -103,20 +103,8 @@ impl Rows for Batch<'_> {
         }
     }
 
-    fn get_all(
-        &self,
-        table: Table,
-        keys: &[&[u8]],
-        caching: Caching,
-    ) -> Result<Vec<Option<Bytes>>, Error> {
-        let keys: Vec<Vec<u8>> = keys.iter().map(|key| table.key(key)).collect();
-        let mut rows = self.snapshot.get_stored(&keys, caching)?;
-        for (key, row) in keys.iter().zip(&mut rows) {
-            if let Some(changed) = self.changes.get(key) {
-                row.clone_from(changed);
-            }
-        }
-        Ok(rows)
+    fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_> {
+        Lookups::new(self.snapshot, Some(&self.changes), table, caching)
     }
 
     fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {

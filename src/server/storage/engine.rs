@@ -11,9 +11,9 @@ use std::{
 
 use nix::sys::resource::{Resource, getrlimit};
 use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor,
-    CompactOptions, DB, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME, Env, FlushOptions, Options,
-    WriteBatch, WriteOptions, properties,
+    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions,
+    DB, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME, Env, FlushOptions, Options, WriteBatch,
+    WriteOptions, properties,
 };
 
 use super::{
@@ -265,11 +265,6 @@ impl Generation {
         let applied = self.read_applied()?;
         *self.durable.lock().unwrap_or_else(PoisonError::into_inner) = applied;
         Ok(self)
-    }
-
-    /// The only column family, which some of RocksDB's calls require.
-    pub(super) fn rows(&self) -> &ColumnFamily {
-        self.db.cf_handle(DEFAULT_COLUMN_FAMILY_NAME).expect("it was opened by this name")
     }
 
     pub(super) fn number(&self) -> u64 {

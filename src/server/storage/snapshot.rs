@@ -10,7 +10,7 @@ use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
 use self_cell::self_cell;
 
 use super::{
-    Batch, Caching, Cursor, End, Error, Export, Found, Position, Rows, Scope,
+    Batch, Caching, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
     engine::{Generation, engine_error},
     tables::{self, MetaKey, Table},
 };
@@ -113,7 +113,7 @@ impl Snapshot {
     }
 
     /// Options for reading this snapshot.
-    fn options(&self) -> ReadOptions {
+    pub(super) fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(self.owned.borrow_dependent());
         options
@@ -150,23 +150,6 @@ impl Snapshot {
             Err(error) if error.kind() == ErrorKind::Incomplete => self.newest_version(key, at),
             Err(error) => Err(engine_error(error)),
         }
-    }
-
-    /// Rows by their full keys.
-    pub(super) fn get_stored(
-        &self,
-        keys: &[Vec<u8>],
-        caching: Caching,
-    ) -> Result<Vec<Option<Bytes>>, Error> {
-        self.check_wanted()?;
-        let (generation, mut options) = (self.generation(), self.options());
-        options.fill_cache(caching == Caching::Fill);
-        generation
-            .db
-            .batched_multi_get_cf_opt(generation.rows(), keys, keys.is_sorted(), &options)
-            .into_iter()
-            .map(|row| Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row))))
-            .collect()
     }
 }
 
@@ -218,14 +201,8 @@ impl Rows for Snapshot {
         Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row)))
     }
 
-    fn get_all(
-        &self,
-        table: Table,
-        keys: &[&[u8]],
-        caching: Caching,
-    ) -> Result<Vec<Option<Bytes>>, Error> {
-        let keys: Vec<Vec<u8>> = keys.iter().map(|key| table.key(key)).collect();
-        self.get_stored(&keys, caching)
+    fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_> {
+        Lookups::new(self, None, table, caching)
     }
 
     fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {

@@ -1,5 +1,7 @@
 //! Many clients that list a large store at once, as API servers do that start together.
 
+use std::time::{Duration, Instant};
+
 use axum::body::{Body, BodyDataStream};
 use base::proto::etcdserverpb::RangeRequest;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -7,66 +9,86 @@ use etcd_client::{Txn, TxnOp};
 use futures::{StreamExt, future::join_all};
 use prost::Message;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
+use tokio::time::sleep;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use testkit::{
-    machine::{announce, exclusive, peak_resident_bytes},
+    machine::{announce, exclusive, peak_resident_bytes, resident_bytes},
     members::Cluster,
 };
 
-/// Together a gibibyte.
-const KEYS: usize = 1 << 17;
-const VALUE_BYTES: usize = 1 << 13;
+/// Bytes of values that are written with one request.
+const TXN_BYTES: usize = 1 << 20;
 
-/// As many as a request may hold.
-const KEYS_PER_TXN: usize = 128;
-
-const LISTS: usize = 100;
 const METHODS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"];
 
 /// What each client has of its list before anybody reads on: more than buffers on the way hold.
 const BEGINNING_BYTES: usize = 16 << 20;
 
-const MEMORY_BYTES_MAX: u64 = 512 << 20;
+/// The allocator returns free memory within some ten seconds.
+const RETURNED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Lists of one store, all at once.
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    lists: usize,
+    store_bytes: usize,
+    value_bytes: usize,
+}
 
 #[tokio::test]
 #[ignore = "long"]
 async fn a_hundred_lists_of_a_gibibyte_at_once_take_half_of_one() {
     let _turn = exclusive();
+    for value_bytes in [8 << 10, 1 << 20] {
+        check(Load { lists: 100, store_bytes: 1 << 30, value_bytes }, 512).await;
+    }
+}
+
+#[tokio::test]
+async fn lists_of_large_values_take_little_memory_and_give_it_back() {
+    check(Load { lists: 20, store_bytes: 48 << 20, value_bytes: 1 << 20 }, 256).await;
+}
+
+async fn check(load: Load, mebibytes_max: u64) {
     let mut cluster = Cluster::start(1).await;
-    fill(&cluster).await;
+    fill(&cluster, load).await;
     // The memory that this took is no part of what lists take.
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
-    let last = cluster.client(0).await.get(key(KEYS - 1), None).await.unwrap();
-    assert_eq!(last.count(), 1);
-    let before = peak_resident_bytes(cluster.pid(0));
+    assert_eq!(cluster.client(0).await.get(key(0), None).await.unwrap().count(), 1);
+    let pid = cluster.pid(0);
+    let before = peak_resident_bytes(pid);
 
-    let endpoint = format!("http://{}", cluster.client_address(0));
+    let endpoint = cluster.endpoint(0);
     let begin = |number: usize| List::begin(&endpoint, METHODS[number % METHODS.len()]);
-    let mut lists = join_all((0..LISTS).map(begin)).await;
+    let mut lists = join_all((0..load.lists).map(begin)).await;
     lists.truncate(METHODS.len());
-    for list in &mut lists {
+    for mut list in lists {
         list.read(usize::MAX).await;
-        assert!(list.bytes > KEYS * VALUE_BYTES, "{} bytes are no whole list", list.bytes);
+        assert!(list.bytes > load.store_bytes, "a list ended after {} bytes", list.bytes);
     }
-    let grown = peak_resident_bytes(cluster.pid(0)).saturating_sub(before) >> 20;
-    announce(&format!("{LISTS} lists of 1 GiB at once took {grown} MiB more"));
-    assert!(grown < MEMORY_BYTES_MAX >> 20, "{grown} MiB more");
+    let grown = peak_resident_bytes(pid).saturating_sub(before) >> 20;
+    announce(&format!("{load:?} took {grown} MiB more"));
+    assert!(grown < mebibytes_max, "{grown} MiB more");
+
+    let ended = Instant::now();
+    while resident_bytes(pid).saturating_sub(before) >> 20 > grown / 2 {
+        assert!(ended.elapsed() < RETURNED_WITHIN, "most of {grown} MiB is kept");
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Random values, so that the store is as large as what is listed.
-async fn fill(cluster: &Cluster) {
+async fn fill(cluster: &Cluster, Load { store_bytes, value_bytes, .. }: Load) {
     let mut client = cluster.client(0).await;
-    let mut random = StdRng::seed_from_u64(1);
-    for first in (0..KEYS).step_by(KEYS_PER_TXN) {
-        let put = |number| {
-            let mut value = vec![0; VALUE_BYTES];
-            random.fill_bytes(&mut value);
-            TxnOp::put(key(number), value, None)
-        };
-        let puts: Vec<TxnOp> = (first..first + KEYS_PER_TXN).map(put).collect();
+    let mut values = vec![0; TXN_BYTES];
+    StdRng::seed_from_u64(1).fill_bytes(&mut values);
+    let mut keys = (0..).map(key);
+    for _ in 0..store_bytes / TXN_BYTES {
+        let puts = values.chunks(value_bytes).zip(&mut keys);
+        let puts: Vec<TxnOp> = puts.map(|(value, key)| TxnOp::put(key, value, None)).collect();
         client.txn(Txn::new().and_then(puts)).await.unwrap();
     }
 }

@@ -144,3 +144,37 @@ fn a_long_answer_is_never_in_memory_as_a_whole() {
         assert!(read > 2, "{read} pages");
     }
 }
+
+const LARGE_BYTES: usize = 600 << 10;
+
+/// Lists values of these sizes, forwards and backwards, with a limit and without.
+#[track_caller]
+fn check_one_large_value_on_each_page(sizes: &[usize]) {
+    let mut store = Store::new();
+    for (number, size) in sizes.iter().enumerate() {
+        store.write(&format!("key{number:02}={}", "x".repeat(*size)));
+    }
+    let view = store.view();
+    let (all, newest) = (one_by_one(&view), view.revision().get());
+    let most = sizes.len() as i64 - 2;
+    for (order, limit) in [(SortOrder::None, 0), (SortOrder::None, most), (SortOrder::Descend, 0)] {
+        let (key, range_end, sort_order) = ("a".into(), "z".into(), order.into());
+        let request = RangeRequest { key, range_end, limit, sort_order, ..Default::default() };
+        let (mut pages, mut kvs) = (view.pages(&request).unwrap(), Vec::new());
+        while !pages.are_done() {
+            let page = view.next_page(&mut pages).unwrap();
+            let large = page.iter().filter(|kv| kv.value.len() == LARGE_BYTES).count();
+            assert!(large <= 1, "{large} large values on a page of {request:?}");
+            kvs.extend(page);
+        }
+        let is_right = RangeResponse { kvs, ..pages.end() } == expected(&all, newest, &request);
+        assert!(is_right, "{request:?}");
+    }
+}
+
+#[test]
+fn a_page_is_bounded_whatever_the_sizes_of_values_are() {
+    check_one_large_value_on_each_page(&[LARGE_BYTES; 5]);
+    check_one_large_value_on_each_page(&[&[1; 40][..], &[LARGE_BYTES; 5], &[1; 30]].concat());
+    check_one_large_value_on_each_page(&[1, LARGE_BYTES].repeat(5));
+}

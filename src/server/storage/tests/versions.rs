@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::open;
 use crate::storage::{
-    Caching, Rows, Storage,
+    Caching, Neighbours, Rows, Storage,
     tables::{self, Table},
 };
 use base::types::Revision;
@@ -122,14 +122,15 @@ fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
         let expected = expected.map(|(key, value)| (key.as_slice(), value.as_ref()));
         prop_assert_eq!(cursor.row(), expected, "from {:?}", from);
     }
-    // Unsorted, and some of them twice.
-    let order = || KEYS.iter().chain(&KEYS[3..6]).rev();
-    let expected = order().map(|key| model.get(&(Table::Revisions as u8, key.to_vec())).cloned());
-    let wanted: Vec<&[u8]> = order().copied().collect();
-    let found = rows.get_all(Table::Revisions, &wanted, Caching::Fill).unwrap();
-    prop_assert_eq!(&found, &expected.collect::<Vec<_>>());
-    let single = wanted.iter().map(|key| rows.get(Table::Revisions, key).unwrap());
-    prop_assert_eq!(found, single.collect::<Vec<_>>());
+    for neighbours in [Neighbours::None, Neighbours::Follow, Neighbours::Precede] {
+        let mut lookups = rows.lookups(Table::Revisions, Caching::Fill);
+        // Forwards and backwards, so that the guess is right for some and wrong for others.
+        for key in KEYS.iter().chain(KEYS.iter().rev()) {
+            let expected = model.get(&(Table::Revisions as u8, key.to_vec())).cloned();
+            prop_assert_eq!(&lookups.get(key, neighbours).unwrap(), &expected);
+            prop_assert_eq!(rows.get(Table::Revisions, key).unwrap(), expected);
+        }
+    }
     Ok(())
 }
 
