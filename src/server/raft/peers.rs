@@ -220,6 +220,11 @@ impl Peers {
         self.shared.peers().get(&member).and_then(|peer| peer.addresses.found())
     }
 
+    /// Whether the member, and no other, answers at this address.
+    pub(crate) async fn answers_at(&self, member: MemberId, url: &PeerUrl) -> bool {
+        self.shared.dialer(member, Lane::Urgent, Arc::default()).knock(url).await
+    }
+
     /// Closes all connections to and from the member. It may dial again: the [`Gate`] judges it
     /// then.
     pub fn remove(&self, member: MemberId) {

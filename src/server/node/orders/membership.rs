@@ -109,33 +109,41 @@ impl Membership {
     /// # Errors
     /// The change was refused, or its outcome is unknown.
     pub async fn update(&self, id: MemberId, peer_urls: Vec<String>) -> Result<Vec<Member>, Error> {
-        self.update_in(&self.members().await?, id, peer_urls).await
+        refuse_taken(&self.members().await?, Some(id), &peer_urls)?;
+        self.set_urls(id, peer_urls).await
     }
 
-    async fn update_in(
-        &self,
-        members: &Members,
-        id: MemberId,
-        peer_urls: Vec<String>,
-    ) -> Result<Vec<Member>, Error> {
-        refuse_taken(members, Some(id), &peer_urls)?;
+    async fn set_urls(&self, id: MemberId, peer_urls: Vec<String>) -> Result<Vec<Member>, Error> {
         let update = MemberUpdateRequest { id: id.0, peer_ur_ls: peer_urls };
         self.change(Operation::MemberUpdate(update)).await.map(|(_, members)| members)
     }
 
-    /// Puts this member's new URLs into the list, if it still has the old ones. Whether it has the
-    /// new ones now.
+    /// Puts this member's new URLs into the list, if it still has those in `from`. Whether it
+    /// has the new ones now.
+    ///
+    /// Members that have swapped addresses would wait for each other forever. So a URL whose listed
+    /// owner was found elsewhere is written in its [`provisional`] spelling, which frees this
+    /// member's old one; a later call corrects the spelling.
     ///
     /// # Errors
     /// The change was refused, or its outcome is unknown.
-    pub(crate) async fn relocate(&self, from: &[String], to: Vec<String>) -> Result<bool, Error> {
+    pub(crate) async fn relocate(&self, from: &[String], to: &[String]) -> Result<bool, Error> {
         let id = self.identity.member;
         // This view has every change to the list that was acknowledged before.
         let members = self.members().await?;
         if members.get(id).is_none_or(|row| row.member.peer_ur_ls != from) {
             return Ok(false);
         }
-        self.update_in(&members, id, to).await.map(|_| true)
+        let spelled = |url: &String| match owner(&members, Some(id), url) {
+            None => Ok(url.clone()),
+            Some(owner) if self.raft.found_at(owner).is_some() => Ok(provisional(url)),
+            Some(_) => Err(rejected(cluster::Rejection::PeerUrlExists)),
+        };
+        let urls = to.iter().map(spelled).collect::<Result<Vec<String>, Error>>()?;
+        if urls != from {
+            self.set_urls(id, urls).await?;
+        }
+        Ok(true)
     }
 
     /// The list with the learner as a voter.
@@ -274,14 +282,25 @@ fn refuse_taken(members: &Members, of: Option<MemberId>, urls: &[String]) -> Res
     if let Some(id) = of.filter(|id| members.get(*id).is_none()) {
         return Err(rejected(cluster::Rejection::NotFound(id)));
     }
-    let place = |url: &String| url.parse::<PeerUrl>().ok();
-    let wanted: Vec<PeerUrl> = urls.iter().filter_map(place).collect();
-    let others = members.rows.iter().filter(|row| of.is_none_or(|id| row.member.id != id.0));
-    let mut taken = others.flat_map(|row| &row.member.peer_ur_ls).filter_map(place);
-    match taken.any(|url| wanted.contains(&url)) {
+    match urls.iter().any(|url| owner(members, of, url).is_some()) {
         true => Err(rejected(cluster::Rejection::PeerUrlExists)),
         false => Ok(()),
     }
+}
+
+/// The member other than `except` that the list has at this URL, in any spelling.
+fn owner(members: &Members, except: Option<MemberId>, url: &str) -> Option<MemberId> {
+    let wanted: PeerUrl = url.parse().ok()?;
+    let is_wanted = |url: &String| url.parse().is_ok_and(|url: PeerUrl| url == wanted);
+    let there = members.rows.iter().filter(|row| row.member.peer_ur_ls.iter().any(is_wanted));
+    there.map(|row| MemberId(row.member.id)).find(|id| Some(*id) != except)
+}
+
+/// The same URL with its scheme in capitals. Every release lets it into the list next to the usual
+/// spelling, so a swap needs no new command, which would end the way back to an older release.
+pub(crate) fn provisional(url: &str) -> String {
+    let (scheme, rest) = url.split_at(url.find(':').unwrap_or(0));
+    scheme.to_ascii_uppercase() + rest
 }
 
 fn rejected(rejection: cluster::Rejection) -> Error {

@@ -7,9 +7,10 @@
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
+use futures::future::join_all;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tracing::{info, warn};
 
@@ -18,7 +19,7 @@ use crate::{
     node::{
         Ended, Error, Options,
         members::{programs::Programs, question},
-        orders::membership::Membership,
+        orders::membership::{Membership, provisional},
     },
     raft::{PeerError, Raft},
 };
@@ -35,6 +36,9 @@ const TURN: Duration = Duration::from_millis(250);
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a further address of a member may take to answer; leaves time to say so.
+const KNOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 const IS_COPY: &str = "another process runs as this member, on a copy of its data directory; the \
                        one that was there first goes on";
@@ -85,10 +89,19 @@ impl Whereabouts {
         }
         let urls: Vec<_> = arrived.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         if !urls.is_empty() {
-            self.raft.seek_at(from, urls);
+            self.raft.seek_at(from, urls.clone());
         }
-        let reached_at = self.raft.found_at(from).map(|url| url.to_string()).unwrap_or_default();
-        ArrivedReply { is_copy: false, reached_at }
+        ArrivedReply { is_copy: false, reached_at: self.reached(from, &urls).await }
+    }
+
+    /// Those of the URLs at which a member answers; none unless it has left the listed ones.
+    async fn reached(&self, member: MemberId, urls: &[PeerUrl]) -> Vec<String> {
+        let Some(found) = &self.raft.found_at(member) else { return Vec::new() };
+        let tries = urls.iter().map(|url| async move {
+            let answers = timeout(KNOCK_TIMEOUT, self.raft.peers().answers_at(member, url));
+            (url == found || answers.await == Ok(true)).then(|| url.to_string())
+        });
+        join_all(tries).await.into_iter().flatten().collect()
     }
 }
 
@@ -152,7 +165,7 @@ impl Traveller {
             };
             let due: Vec<_> = self.others().iter().filter_map(is_due).collect();
             let answers = due.iter().map(|(id, _)| self.tell(*id));
-            let answers = futures::future::join_all(answers).await;
+            let answers = join_all(answers).await;
             for ((id, connection), answer) in due.into_iter().zip(&answers) {
                 let (at, is_answered) = (Instant::now(), answer.is_ok());
                 told.insert(id, Told { connection, at, is_answered });
@@ -162,8 +175,16 @@ impl Traveller {
                 self.ended.send_replace(Some(Ended::Failed(IS_COPY.to_owned())));
                 return;
             }
-            if has_moved && answers.iter().any(|answer| self.is_own(&answer.reached_at)) {
-                self.change_list(&listed, &mut trouble).await;
+            let reached = self.reached(&answers);
+            let changed = match has_moved && !reached.is_empty() {
+                true => self.change_list(&listed, &reached).await,
+                false => self.correct_spelling().await,
+            };
+            if let Err(error) = changed
+                && trouble.as_ref() != Some(&error)
+            {
+                warn!(%error, "the membership list does not take this member's new address yet");
+                trouble = Some(error);
             }
         }
     }
@@ -191,24 +212,40 @@ impl Traveller {
         }
     }
 
-    /// `trouble` is the last error that was logged, so that it is not logged again.
-    async fn change_list(&self, from: &[String], trouble: &mut Option<Error>) {
-        let urls = &self.advertised.urls;
+    /// The advertised URLs at which some member has reached this one.
+    fn reached(&self, answers: &[ArrivedReply]) -> Vec<String> {
+        let reached: Vec<_> = answers.iter().flat_map(|it| places(&it.reached_at)).collect();
+        let is_reached = |url: &&String| url.parse().is_ok_and(|url| reached.contains(&url));
+        self.advertised.urls.iter().filter(is_reached).cloned().collect()
+    }
+
+    async fn change_list(&self, from: &[String], to: &[String]) -> Result<(), Error> {
         // Noted first: if the list is changed again right after, a restart must not change it back.
         self.note();
-        match self.membership.relocate(from, urls.clone()).await {
-            Ok(true) => info!(
-                local_member_id = %self.raft.id(), from = from.join(","), to = urls.join(","),
+        // Otherwise the list was changed meanwhile, which will be seen here, too.
+        if self.membership.relocate(from, to).await? {
+            info!(
+                local_member_id = %self.raft.id(), from = from.join(","), to = to.join(","),
                 "this member has moved, and was reached at its new address"
-            ),
-            // The list was changed meanwhile, which will be seen here, too.
-            Ok(false) => (),
-            Err(error) if Some(&error) == trouble.as_ref() => (),
-            Err(error) => {
-                warn!(%error, "the membership list does not take this member's new address yet");
-                *trouble = Some(error);
+            );
+            for url in self.advertised.urls.iter().filter(|url| !to.contains(url)) {
+                warn!(url, "no member reached this one at this URL; `member update` can list it");
             }
         }
+        Ok(())
+    }
+
+    /// Completes a swap of addresses, even one that an earlier process began.
+    async fn correct_spelling(&self) -> Result<(), Error> {
+        let listed = self.listed();
+        let usual = |url: &String| {
+            self.advertised.urls.iter().find(|own| provisional(own) == *url).unwrap_or(url).clone()
+        };
+        let corrected: Vec<String> = listed.iter().map(usual).collect();
+        if corrected != listed {
+            self.membership.relocate(&listed, &corrected).await?;
+        }
+        Ok(())
     }
 
     fn note(&self) {
@@ -234,10 +271,6 @@ impl Traveller {
     fn is_listed(&self) -> bool {
         let listed = places(&self.listed());
         !self.advertised.urls.is_empty() && listed == places(&self.advertised.urls)
-    }
-
-    fn is_own(&self, url: &str) -> bool {
-        url.parse().is_ok_and(|url| places(&self.advertised.urls).contains(&url))
     }
 }
 

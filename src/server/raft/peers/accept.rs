@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use super::{
     Handler, Shared,
-    dial::HANDSHAKE_TIMEOUT,
+    dial::{HANDSHAKE_TIMEOUT, KNOCK},
     handshake::{self, Answer, Hello, Opening, Refusal},
     pages, serve,
     wire::{self, Wire},
@@ -153,13 +153,17 @@ async fn hear(
     handler: &dyn Handler,
 ) -> io::Result<Option<Admitted>> {
     let mut received = BytesMut::with_capacity(256);
+    let mut is_knock = false;
     let verdict = loop {
         if stream.read_buf(&mut received).await? == 0 {
             return Ok(None); // a port scan, or a probe of a load balancer
         }
         match handshake::opening(&mut received) {
             Opening::More => (),
-            Opening::Hello(hello) => break judge(shared, &hello).map(|()| hello),
+            Opening::Hello(hello) => {
+                is_knock = hello.group == KNOCK;
+                break judge(shared, &hello).map(|()| hello);
+            }
             Opening::NewerHello => break Err(Refusal::NewerFormat),
             Opening::Text => {
                 pages::serve(stream, received, shared.options.identity.cluster, handler).await?;
@@ -182,6 +186,7 @@ async fn hear(
         Ok(hello) => {
             Ok(Some(Admitted { hello, wire: Wire::new(stream, received, shared.terms()) }))
         }
+        Err(Refusal::WrongGroup) if is_knock => Ok(None),
         Err(refusal) => {
             stream.shutdown().await?;
             Err(io::Error::other(format!("refused a peer: {refusal}")))

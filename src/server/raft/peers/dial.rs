@@ -15,7 +15,7 @@ use super::{
     Gate, Identity, PeerError,
     addresses::Addresses,
     error::RefusedAt,
-    handshake::{self, FORMAT_OLDEST, Hello, Lane},
+    handshake::{self, FORMAT_OLDEST, Hello, Lane, Refusal},
     wire::{Terms, Wire},
 };
 use crate::raft::Formats;
@@ -32,6 +32,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long TLS and the handshake may take on either side.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A group that no member has. A hello that names it is refused for that reason by the member that
+/// it is meant for, and for another reason by any other.
+pub(super) const KNOCK: u32 = u32::MAX;
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// A member that comes back is found within this time even when it does not dial us.
@@ -67,6 +71,14 @@ impl Dialer {
             },
             reached => reached,
         }
+    }
+
+    /// Whether the member answers at this address. Its connections stay as they are, whereas one
+    /// that it accepted would replace another.
+    pub(super) async fn knock(mut self, url: &PeerUrl) -> bool {
+        self.terms.group = KNOCK;
+        let answer = self.dial_at(url).await;
+        matches!(answer, Err(PeerError::Refused(RefusedAt { refusal: Refusal::WrongGroup, .. })))
     }
 
     /// One after the other, until the member is reached.
