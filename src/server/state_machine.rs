@@ -44,7 +44,7 @@ use command::Reach;
 
 pub use crate::storage::Position;
 pub use alarms::txn_takes_space;
-pub use command::{About, about, name_of};
+pub use command::{About, about, known_to_every_release, name_of};
 pub use in_force::InForce;
 pub use permission::{Denied, Judge};
 pub use view::View;

@@ -12,13 +12,19 @@ use crate::{
     storage::Batch,
 };
 use base::{
-    proto::command::command::Operation,
+    proto::command::{Command, command::Operation},
     types::{Format, RequestKind},
 };
 
 /// A command that every member carries out.
 pub(super) trait Replicated: Sized {
     const ABOUT: About;
+
+    /// The format of this very command. A command that gains a field, or another meaning, names the
+    /// newer format where it uses them: an older release would skip the field without notice.
+    fn format(&self) -> Format {
+        Self::ABOUT.format
+    }
 
     /// Makes all checks before the first change, so a refused command leaves nothing in the batch.
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure>;
@@ -44,8 +50,7 @@ pub struct About {
     pub(super) reach: Reach,
     pub(super) space: Space,
     pub(super) right: Right,
-    /// The oldest format whose programs carry the command out in the same way. A new meaning of an
-    /// old command needs a new format, too.
+    /// The oldest format whose programs carry the command out in the same way.
     pub format: Format,
 }
 
@@ -80,6 +85,10 @@ pub(super) enum Right {
 }
 
 impl About {
+    fn of<C: Replicated>(command: &C) -> About {
+        About { format: command.format(), ..C::ABOUT }
+    }
+
     /// About keys, leases and tokens.
     pub(super) const fn store(kind: RequestKind, space: Space, right: Right) -> About {
         About { kind: Some(kind), reach: Reach::Keys, space, right, format: Format::FIRST }
@@ -100,11 +109,8 @@ impl About {
 macro_rules! commands {
     ($($command:ident $name:literal)*) => {
         pub fn about(operation: &Operation) -> About {
-            fn about<C: Replicated>(_: &C) -> About {
-                C::ABOUT
-            }
             match operation {
-                $(Operation::$command(command) => about(command),)*
+                $(Operation::$command(command) => About::of(command),)*
             }
         }
 
@@ -127,6 +133,16 @@ macro_rules! commands {
 }
 
 base::each_command!(commands);
+
+/// A command of a member's own that enters the log without the proposer, which alone knows whether
+/// all members can carry out a newer one.
+///
+/// # Panics
+/// If some release does not know it: that would split the members' data.
+pub fn known_to_every_release(operation: Operation) -> Command {
+    assert_eq!(about(&operation).format, Format::FIRST, "{} is newer", name_of(&operation));
+    Command { operation: Some(operation), by_member: true, ..Command::default() }
+}
 
 impl State<'_, '_> {
     /// Makes the changes of one revision, which can no longer be refused.
@@ -176,5 +192,30 @@ mod tests {
         let first = commands.iter().filter(|(_, format)| *format == Format::FIRST);
         let first: Vec<&str> = first.map(|(name, _)| *name).collect();
         assert_eq!(first.join(" "), FIRST);
+    }
+
+    #[test]
+    fn an_old_command_is_newer_only_where_it_has_its_new_meaning() {
+        struct Extended(Option<u64>);
+
+        impl Replicated for Extended {
+            const ABOUT: About = About::cluster(None);
+
+            fn format(&self) -> Format {
+                self.0.map_or(Format::FIRST, |_| Format(3))
+            }
+
+            fn carry_out(self, _: State<'_, '_>) -> Result<Effects, Failure> {
+                Ok(Effects::done())
+            }
+        }
+        let formats = [None, Some(1)].map(|field| About::of(&Extended(field)).format);
+        assert_eq!(formats, [Format::FIRST, Format(3)]);
+    }
+
+    #[test]
+    #[should_panic(expected = "format_set is newer")]
+    fn a_newer_command_can_not_bypass_the_proposer() {
+        known_to_every_release(Operation::FormatSet(Default::default()));
     }
 }

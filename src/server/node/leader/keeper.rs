@@ -26,10 +26,11 @@ use crate::{
     cluster::Members,
     lease::{self, ExpiryQueue, Lease, Pace, Renewal},
     raft::{ProposeError, Raft},
+    state_machine::known_to_every_release,
 };
 use base::{
     proto::{
-        command::{Command, command::Operation},
+        command::command::Operation,
         etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
     },
     telemetry::METERS,
@@ -349,8 +350,7 @@ fn count(change: &lease::Change) {
 
 /// A command of this member's own: no caller has asked for it or waits for its reply.
 fn encode(operation: Operation) -> Bytes {
-    let command = Command { operation: Some(operation), by_member: true, ..Default::default() };
-    Bytes::from(command.encode_to_vec())
+    known_to_every_release(operation).encode_to_vec().into()
 }
 
 #[cfg(test)]

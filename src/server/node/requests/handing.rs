@@ -25,10 +25,11 @@ use crate::{
         },
     },
     raft::Leadership,
+    state_machine::known_to_every_release,
 };
 use base::{
     proto::{
-        command::{Command, command::Operation},
+        command::command::Operation,
         etcdserverpb::LeaseCheckpointRequest,
         peer::{Propose, ProposeOnce, ProposeReply},
     },
@@ -179,8 +180,7 @@ impl Road {
     async fn probe(self) {
         while self.replies.are_in_doubt() {
             let nothing = Operation::LeaseCheckpoint(LeaseCheckpointRequest::default());
-            let mut command =
-                Command { by_member: true, operation: Some(nothing), ..Command::default() };
+            let mut command = known_to_every_release(nothing);
             let id = self.replies.stamp(&mut command);
             let mut waiter = self.replies.wait(id);
             let proposal = Proposal { id, command: command.encode_to_vec().into(), trace: None };
