@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustls::{
     ClientConfig, ServerConfig,
-    client::danger::ServerCertVerifier,
+    client::{Resumption, danger::ServerCertVerifier},
     crypto::CryptoProvider,
     server::{NoServerSessionStorage, danger::ClientCertVerifier},
     sign::SingleCertAndKey,
@@ -56,7 +56,10 @@ pub(super) fn client_config(files: &Files) -> Result<ClientConfig, Error> {
         None => (files.flags.cert, files.flags.key),
     };
     let shown = read::pair(cert_flag, key_flag, files.dialled(), &provider)?;
-    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown))))
+    let mut config = builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
+    // In a resumed session the server shows no certificate, and its own may have expired since.
+    config.resumption = Resumption::disabled();
+    Ok(config)
 }
 
 /// Naming an authority means asking for certificates, as in etcd.

@@ -125,10 +125,21 @@ fn who_comes_back_shows_its_certificate_again() {
         let mut files = folder.files(folder.issue("peer", Usage::Both));
         files.protocol.versions = versions;
         let (server, client) = (ServerTls::load(&files, &[]), ClientTls::load(&files, &[]));
-        let (server, client) = (server.unwrap(), client.unwrap());
-        for _ in 0..2 {
-            let kind = connect(&server, &client).unwrap().handshake_kind();
-            assert_eq!(kind, Some(rustls::HandshakeKind::Full), "{versions:?}");
+        let (server, client) = (server.unwrap().current(), client.unwrap().current());
+        // Each side refuses by itself, even if the other one would resume.
+        let (mut willing_server, mut willing_client) = ((*server).clone(), (*client).clone());
+        willing_server.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
+        willing_server.send_tls13_tickets = 2;
+        willing_client.resumption = rustls::client::Resumption::default();
+        let (willing_server, willing_client) = (Arc::new(willing_server), Arc::new(willing_client));
+        for (server, client, expected) in [
+            (&server, &willing_client, rustls::HandshakeKind::Full),
+            (&willing_server, &client, rustls::HandshakeKind::Full),
+            (&willing_server, &willing_client, rustls::HandshakeKind::Resumed),
+        ] {
+            shake(server.clone(), client.clone()).unwrap();
+            let kind = shake(server.clone(), client.clone()).unwrap().handshake_kind();
+            assert_eq!(kind, Some(expected), "{versions:?}");
         }
     }
 }

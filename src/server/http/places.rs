@@ -68,6 +68,8 @@ pub(super) struct Place {
     for_calls: OnceLock<OwnedSemaphorePermit>,
     calls_begun: Notify,
     calls_waiting: AtomicUsize,
+    /// A call has found no place.
+    call_queued: Notify,
 }
 
 impl Places {
@@ -117,6 +119,7 @@ impl Places {
             for_calls: OnceLock::new(),
             calls_begun: Notify::new(),
             calls_waiting: AtomicUsize::new(0),
+            call_queued: Notify::new(),
         }
     }
 
@@ -173,6 +176,7 @@ impl Place {
     pub(super) async fn until_it_may_call(&self) {
         self.places.tell_of_wait();
         let _waiting = Counted::among(&self.calls_waiting);
+        self.call_queued.notify_one();
         let place = self.places.0.free_for_calls.clone().acquire_owned().await;
         self.keep(place.expect(OPEN));
     }
@@ -194,7 +198,9 @@ impl Place {
     pub(super) async fn is_wanted(&self) {
         let Shared { wanted, waiting, .. } = &*self.places.0;
         let asked = async {
-            sleep(PATIENCE).await;
+            // A connection with a waiting call is not a probe's. With patience for each, hundreds
+            // of them would keep a probe waiting for longer than it does.
+            let _ = timeout(PATIENCE, self.call_queued.notified()).await;
             loop {
                 wanted.notified().await;
                 // The request may be an old one that no connection heard, with nothing waiting any
@@ -270,6 +276,25 @@ mod tests {
         stranger(places.take().await);
         places.take().await;
         assert!(begun.elapsed() >= PATIENCE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_gets_past_hundreds_of_callers_without_a_place() {
+        let places = Places::new(40);
+        let callers = join_all((0..24).map(|_| places.take())).await;
+        assert!(callers.iter().all(Place::may_call));
+        let begun = Instant::now();
+        for _ in 0..300 {
+            let place = places.take().await;
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = place.until_it_may_call() => (),
+                    () = place.is_wanted() => (),
+                }
+            });
+        }
+        places.take().await;
+        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
