@@ -326,11 +326,24 @@ fn check_floors(code: &str, faults: &mut Faults<'_>) {
     let first = inside.components().next().map(|part| part.as_os_str().to_string_lossy());
     let floor = |wanted: &str| FLOORS.iter().position(|name| *name == wanted);
     let Some(own) = floor(first.unwrap_or_default().trim_end_matches(".rs")) else { return };
-    for (at, target) in named_after(code, "node::") {
+    let node = fs::read_to_string("src/server/node.rs").unwrap();
+    let mut named = named_after(code, "node::");
+    if inside.components().count() == 1 {
+        named.extend(named_after(code, "super::"));
+    }
+    for (at, name) in named {
+        let target = exporter(&node, name).unwrap_or(name);
         if floor(target).is_some_and(|other| other > own) {
             faults.add(at, format!("`{}` is below `{target}`, and may not import it", FLOORS[own]));
         }
     }
+}
+
+/// The module from which a file re-exports a type: that is where the type still belongs.
+fn exporter<'a>(code: &'a str, name: &str) -> Option<&'a str> {
+    let mut exports = code.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next());
+    let has_it = |path: &&str| path.split([':', '{', ',', '}']).any(|part| part.trim() == name);
+    exports.find(has_it).map(head).filter(|_| name.starts_with(char::is_uppercase))
 }
 
 fn check_words(code: &str, faults: &mut Faults<'_>) {

@@ -37,6 +37,8 @@ fn floors_that_reach_upward_are_found() {
     finds(path, "use crate::node::{Error, members::ask::Leader};", None);
     let upward = Some("`requests` is below `leader`, and may not import it");
     finds(path, "use crate::node::{Error, leader::keeper::LeaseKeeper};", upward);
+    finds(path, "use crate::node::{Proposer, TimingRules};", upward);
+    finds("src/server/node/requests.rs", "use super::leader::jobs;", upward);
     finds("src/server/node/options.rs", "use crate::node::leader::jobs;", None);
 }
 

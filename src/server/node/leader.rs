@@ -7,6 +7,7 @@ pub(crate) mod keeper;
 pub(crate) mod placement;
 pub(crate) mod reconcile;
 pub(crate) mod timing;
+pub(crate) mod turns;
 pub(crate) mod versions;
 pub(crate) mod ways;
 pub(crate) mod witness;

@@ -1,37 +1,23 @@
-//! Applying committed entries: the state machine as openraft sees it, and the thread behind it.
+//! Applying committed entries, on a thread of its own.
 //!
 //! openraft's worker task hands over whatever has been committed; one thread of ours applies it,
 //! since a stalled write to RocksDB must not hold up the runtime that serves heartbeats. Per batch:
 //! one write to the store, then the watch hub, the outlet, and the callers that wait for the index.
+
+mod handle;
 
 use std::{
     io,
     time::{Duration, Instant},
 };
 
-use futures::{Stream, StreamExt};
-use openraft::{
-    EntryPayload, RaftSnapshotBuilder,
-    storage::{EntryResponder, RaftStateMachine},
-    type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf},
-};
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tracing::{debug, info, warn};
 
-use super::{
-    applied::Applied,
-    formats::Formats,
-    meter::Metered,
-    pictures::{Picture, Pictures},
-    traced::Traced,
-    type_config::{
-        BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
-        decode_stored_membership, encode_membership, encode_stored_membership, log_id_from_open,
-        log_id_to_open,
-    },
-};
+pub(crate) use handle::{ApplyHandle, SnapshotData, open_position};
+
+use super::{applied::Applied, formats::Formats, meter::Metered, traced::Traced};
 use crate::{
     settings::Settings,
     state_machine::{self, InForce, Payload, StateMachine},
@@ -45,14 +31,8 @@ use base::{
     types::{Format, LogId, MemberId, Revision},
 };
 
-/// Entries applied with one write, at most.
-const BATCH_ENTRIES_MAX: usize = 4096;
-
 /// Bytes of commands applied with one write, at most; bounds the memory of one batch.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-
-/// Jobs waiting for the apply thread. openraft gives one at a time; a snapshot may come on top.
-const JOBS_MAX: usize = 4;
 
 /// An entry that has been applied, with what came of it.
 #[derive(Debug)]
@@ -127,7 +107,7 @@ impl Applier {
     ///
     /// # Errors
     /// The entries can't be read, decoded or written.
-    pub(crate) fn catch_up(&mut self, log: &base::log::Log) -> io::Result<()> {
+    pub(crate) fn catch_up(&mut self, log: &Log) -> io::Result<()> {
         let Some(committed) = log.state().committed else { return Ok(()) };
         let mut next = self.machine.position().applied.map_or(0, |id| id.index + 1);
         while next <= committed.index {
@@ -139,18 +119,6 @@ impl Applier {
             self.apply(entries)?;
         }
         Ok(())
-    }
-
-    /// The handle for openraft, and the loop that does the work until every handle is gone.
-    pub(crate) fn split(
-        self,
-        log: Log,
-        pictures: Pictures,
-    ) -> (ApplyHandle, impl Future<Output = ()> + Send + 'static) {
-        let (jobs, inbox) = mpsc::channel(JOBS_MAX);
-        let (storage, formats) = (self.storage.clone(), self.formats.clone());
-        let handle = ApplyHandle { jobs, storage, log, pictures, formats, _hand: None };
-        (handle, self.run(inbox))
     }
 
     async fn run(mut self, mut inbox: mpsc::Receiver<Job>) {
@@ -309,15 +277,6 @@ fn decode_logged(entry: base::log::Entry, formats: &Formats) -> io::Result<state
     Ok(state_machine::Entry { id: entry.id, payload })
 }
 
-fn decode_open(entry: OpenEntry, formats: &Formats) -> io::Result<state_machine::Entry> {
-    let payload = match entry.payload {
-        EntryPayload::Blank => Payload::Blank,
-        EntryPayload::Membership(membership) => Payload::Membership(encode_membership(&membership)),
-        EntryPayload::Normal(command) => Payload::Command(decode_command(command.bytes, formats)?),
-    };
-    Ok(state_machine::Entry { id: log_id_from_open(&entry.log_id), payload })
-}
-
 /// A command that this program does not know, or not in this meaning, must not be skipped: all
 /// other members carry it out.
 fn decode_command(encoded: bytes::Bytes, formats: &Formats) -> io::Result<Command> {
@@ -330,170 +289,6 @@ fn decode_command(encoded: bytes::Bytes, formats: &Formats) -> io::Result<Comman
         Some(_) => Ok(command),
         None => Err(failed("this release does not know it; start the newer one again".into())),
     }
-}
-
-/// openraft's way to the apply thread.
-#[derive(Clone)]
-pub(crate) struct ApplyHandle {
-    jobs: mpsc::Sender<Job>,
-    storage: Storage,
-    log: Log,
-    pictures: Pictures,
-    formats: Formats,
-    /// Held as long as one openraft may use this handle.
-    _hand: Option<TaskTrackerToken>,
-}
-
-impl ApplyHandle {
-    /// A handle for one openraft, counted in `hands` as long as that may change the state.
-    pub(crate) fn in_hand(&self, hands: &TaskTracker) -> ApplyHandle {
-        ApplyHandle { _hand: Some(hands.token()), ..self.clone() }
-    }
-
-    async fn ask<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> io::Result<T> {
-        let (sender, answer) = oneshot::channel();
-        self.jobs.send(job(sender)).await.map_err(|_| stopped())?;
-        answer.await.map_err(|_| stopped())
-    }
-}
-
-fn stopped() -> io::Error {
-    io::Error::other("the apply thread has stopped")
-}
-
-/// A snapshot on its way out, or one that has come in.
-pub(crate) enum SnapshotData {
-    /// A picture of this member's store, to be read while it is sent. A witness's is of use only to
-    /// itself.
-    Outgoing(Picture),
-    /// Another member's store, received and not yet in force.
-    Incoming(storage::Import),
-}
-
-impl RaftStateMachine<TypeConfig> for ApplyHandle {
-    type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Flusher;
-
-    async fn applied_state(
-        &mut self,
-    ) -> io::Result<(Option<LogIdOf<TypeConfig>>, OpenStoredMembership)> {
-        let position = self.ask(Job::Position).await?;
-        open_position(position)
-    }
-
-    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
-    where
-        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
-    {
-        loop {
-            let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
-                let Some(next) = entries.next().await else { break };
-                let (entry, responder) = next?;
-                if let EntryPayload::Normal(command) = &entry.payload {
-                    bytes += command.bytes.len();
-                }
-                batch.push(decode_open(entry, &self.formats)?);
-                responders.extend(responder);
-            }
-            if batch.is_empty() {
-                return Ok(());
-            }
-            self.ask(|done| Job::Apply(batch, done)).await??;
-            for responder in responders {
-                responder.send(());
-            }
-        }
-    }
-
-    async fn get_snapshot_builder(&mut self) -> Flusher {
-        Flusher { storage: self.storage.clone(), pictures: self.pictures.clone() }
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<TypeConfig>,
-        snapshot: SnapshotData,
-    ) -> io::Result<()> {
-        let import = match snapshot {
-            SnapshotData::Incoming(import) => import,
-            SnapshotData::Outgoing(picture) => copy(&picture.store, &self.storage)?,
-        };
-        let position = Position {
-            applied: meta.last_log_id.as_ref().map(log_id_from_open),
-            membership: decode_stored_membership(encode_stored_membership(&meta.last_membership))
-                .map_err(io::Error::other)?,
-        };
-        // openraft has just cut off the entries that conflict with the snapshot. If the state came
-        // first and the power went, they would stand behind it as if they followed from it.
-        self.log.flushed().await?;
-        self.ask(|done| Job::Install(import, position, done)).await?
-    }
-
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
-        let interrupted = self.pictures.interrupted(self.log.state().purged);
-        let picture = interrupted.unwrap_or_else(|| self.pictures.make(self.storage.snapshot()));
-        let meta = snapshot_meta(&picture.store)?;
-        Ok(meta.last_log_id.is_some().then(|| SnapshotOf::<TypeConfig, SnapshotData> {
-            meta,
-            snapshot: SnapshotData::Outgoing(picture),
-        }))
-    }
-}
-
-/// A picture of one store as what another one has received.
-fn copy(picture: &storage::Snapshot, to: &Storage) -> io::Result<storage::Import> {
-    let mut import = to.begin_import().map_err(io::Error::other)?;
-    for chunk in picture.export() {
-        import.chunk(chunk.map_err(io::Error::other)?).map_err(io::Error::other)?;
-    }
-    Ok(import)
-}
-
-/// Builds what openraft calls a snapshot: makes the state durable, so that the log may be purged.
-/// Data is copied only when a member needs it.
-pub(crate) struct Flusher {
-    storage: Storage,
-    pictures: Pictures,
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for Flusher {
-    type SnapshotData = SnapshotData;
-
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        // Taken before the flush, so everything in it is durable once the flush is done.
-        let snapshot = self.storage.snapshot();
-        let meta = snapshot_meta(&snapshot)?;
-        let storage = self.storage.clone();
-        storage::off_thread(move || storage.flush()).await.map_err(io::Error::other)?;
-        let snapshot_index = meta.last_log_id.as_ref().map(|id| id.index);
-        info!(snapshot_index, "saved snapshot");
-        Ok(SnapshotOf::<TypeConfig, SnapshotData> {
-            meta,
-            snapshot: SnapshotData::Outgoing(self.pictures.make(snapshot)),
-        })
-    }
-}
-
-fn snapshot_meta(snapshot: &storage::Snapshot) -> io::Result<SnapshotMetaOf<TypeConfig>> {
-    let position = snapshot.position().map_err(io::Error::other)?;
-    let (last_log_id, last_membership) = open_position(position)?;
-    Ok(SnapshotMetaOf::<TypeConfig> { last_log_id, last_membership })
-}
-
-pub(crate) fn open_position(
-    position: Position,
-) -> io::Result<(Option<LogIdOf<TypeConfig>>, OpenStoredMembership)> {
-    let membership = match position.membership {
-        None => OpenStoredMembership::default(),
-        Some((id, encoded)) => OpenStoredMembership::new(
-            Some(log_id_to_open(id)),
-            decode_membership(encoded).map_err(|error: BadMembership| io::Error::other(error))?,
-        ),
-    };
-    Ok((position.applied.map(log_id_to_open), membership))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::{
     mvcc,
     node::{
         Error,
-        leader::jobs::leads_after,
+        leader::turns::while_leading,
         members::question,
         requests::{
             propose::Proposer,
@@ -219,7 +219,8 @@ impl Watchman {
         let everything = async {
             let Some(period) = self.rules.period else { return };
             info!(interval = ?period, "enabled corruption checking");
-            while leads_after(period, &raft).await {
+            let mut turns = while_leading(&raft);
+            while let Some(()) = turns.after(period).await {
                 if let Err(error) = self.compare().await {
                     warn!(%error, "failed to check hash KV");
                 }
@@ -228,7 +229,8 @@ impl Watchman {
         let compactions = async {
             let Some(period) = self.rules.compaction_period else { return };
             let mut checked = 0;
-            while leads_after(period, &raft).await {
+            let mut turns = while_leading(&raft);
+            while let Some(()) = turns.after(period).await {
                 checked = self.compare_compactions(checked).await;
             }
         };

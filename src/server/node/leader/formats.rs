@@ -13,7 +13,9 @@ use tracing::{info, warn};
 
 use crate::{
     cluster::Members,
-    node::{leader::jobs::leads_after, members::programs::Programs, requests::propose::Proposer},
+    node::{
+        leader::turns::while_leading, members::programs::Programs, requests::propose::Proposer,
+    },
     raft::Raft,
 };
 use base::{
@@ -39,7 +41,8 @@ pub(crate) struct FormatKeeper {
 impl FormatKeeper {
     /// Raises the format when that is possible, while this member leads.
     pub(crate) async fn run(self) {
-        while leads_after(TURN, &self.raft).await {
+        let mut turns = while_leading(&self.raft);
+        while let Some(()) = turns.after(TURN).await {
             let members = self.members.borrow().clone();
             if members.cluster.is_some() && members.format < self.newest {
                 self.raise(&members).await;

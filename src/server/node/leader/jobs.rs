@@ -10,6 +10,7 @@ use crate::{
     node::leader::{
         keeper::LeaseKeeper,
         reconcile::{self, RaftMembers, Step},
+        turns::while_leading,
     },
     raft::Raft,
 };
@@ -20,17 +21,6 @@ const LEASE_TURN: Duration = Duration::from_millis(100);
 
 /// How often the leader checks whether Raft's membership differs from the list.
 const RECONCILE_TURN: Duration = Duration::from_millis(200);
-
-/// True after a turn at whose end this member leads; false once Raft has ended.
-pub(crate) async fn leads_after(turn: Duration, raft: &Raft) -> bool {
-    while !raft.is_stopped() {
-        tokio::time::sleep(turn).await;
-        if raft.leads() {
-            return true;
-        }
-    }
-    false
-}
 
 /// Revokes leases that have run out and checkpoints the others, while this member leads.
 pub(crate) async fn keep_leases(keeper: LeaseKeeper, raft: Raft) {
@@ -54,7 +44,8 @@ pub(crate) async fn keep_leases(keeper: LeaseKeeper, raft: Raft) {
 
 /// Brings Raft's membership in line with the list, while this member leads.
 pub(crate) async fn reconcile_members(raft: Raft, members: watch::Receiver<Arc<Members>>) {
-    while leads_after(RECONCILE_TURN, &raft).await {
+    let mut turns = while_leading(&raft);
+    while let Some(()) = turns.after(RECONCILE_TURN).await {
         // A witness leads only until another member can, and that one does this.
         if raft.is_witness(raft.id()) {
             continue;

@@ -15,7 +15,11 @@ use tracing::{info, warn};
 
 use crate::{
     cluster::{Labels, Members, Role},
-    node::{Options, leader::jobs, requests::propose::Proposer},
+    node::{
+        Options,
+        leader::{jobs, turns::while_leading},
+        requests::propose::Proposer,
+    },
     raft::{Follower, Raft},
 };
 use base::{
@@ -192,18 +196,18 @@ impl Placement {
 
     /// While this member leads: does what the account demands.
     async fn run(&self, proposer: Proposer) {
-        let mut sightings = Sightings::default();
-        while !self.0.raft.is_stopped() {
-            tokio::time::sleep(TURN).await;
-            let decides = self.0.raft.leads() && !self.is_witness();
-            let followers = decides.then(|| self.0.raft.followers()).flatten();
-            let Some(followers) = followers else {
+        if self.is_witness() {
+            return;
+        }
+        let mut turns = while_leading::<Sightings>(&self.0.raft);
+        while let Some(sightings) = turns.after(TURN).await {
+            let Some(followers) = self.0.raft.followers() else {
                 sightings.clear();
                 continue;
             };
             sightings.see(&followers, Instant::now());
             if let Some(account) = self.account() {
-                self.turn(&account, &followers, &mut sightings, &proposer).await;
+                self.turn(&account, &followers, sightings, &proposer).await;
             }
         }
     }

@@ -25,7 +25,11 @@ use tracing::{info, warn};
 
 use crate::{
     cluster::{Agreed, Members, Opinion, TIMING_DEFAULT, Verdict, judge},
-    node::{leader::placement::Placement, members::question, requests::propose::Proposer},
+    node::{
+        leader::{placement::Placement, turns::while_leading},
+        members::question,
+        requests::propose::Proposer,
+    },
     raft::Raft,
 };
 use base::{
@@ -208,18 +212,22 @@ impl Timekeeper {
 
     /// The work that goes on besides requests.
     pub(crate) async fn run(self, proposer: Proposer) {
-        let mut leadership = self.raft.leadership();
-        let (mut memory, mut leaderless) = (Memory::default(), None);
+        tokio::join!(self.lead(&proposer), self.look_out());
+    }
+
+    async fn lead(&self, proposer: &Proposer) {
+        let (mut turns, mut pause) = (while_leading(&self.raft), TURN);
+        while let Some(memory) = turns.when(sleep(pause)).await {
+            pause = if self.turn(memory, proposer).await { Duration::ZERO } else { TURN };
+        }
+    }
+
+    /// Every member's part: the metrics, and a longer timing if no leader can be elected.
+    async fn look_out(&self) {
+        let (mut leadership, mut leaderless) = (self.raft.leadership(), None);
         while !self.raft.is_stopped() {
             METERS.timing.show(self.raft.timing().election, self.raft.longest_round_trip());
             let leader = leadership.borrow_and_update().leader;
-            if leader == Some(self.raft.id()) {
-                if self.turn(&mut memory, &proposer).await {
-                    continue;
-                }
-            } else {
-                memory = Memory::default();
-            }
             match leader {
                 Some(_) => leaderless = None,
                 None => self.look_for_reason(*leaderless.get_or_insert_with(Instant::now)).await,

@@ -13,7 +13,9 @@ use tracing::{debug, info, warn};
 
 use crate::{
     cluster::{Members, Versions},
-    node::{leader::jobs::leads_after, members::programs::Programs, requests::propose::Proposer},
+    node::{
+        leader::turns::while_leading, members::programs::Programs, requests::propose::Proposer,
+    },
     raft::Raft,
     settings::Settings,
 };
@@ -84,27 +86,17 @@ impl VersionKeeper {
 
     /// While this member leads: sets the cluster's version whenever another one is due.
     async fn keep_decided(&self) {
-        let mut members = self.members.clone();
-        let mut leadership = self.raft.leadership();
-        let mut turns = 0;
-        while !self.raft.is_stopped() {
-            let versions = members.borrow_and_update().versions;
-            let leads = leadership.borrow_and_update().leader == Some(self.identity.member);
-            let is_first = versions.storage().is_none();
-            if leads && members.borrow().cluster.is_some() {
-                turns += 1;
-                let servers = self.oldest_server().await;
-                let wait = versions.cluster.is_none() && servers.is_none() && turns <= FIRST_TURNS;
-                if let Some(to) = versions.decide(servers).filter(|_| !wait) {
-                    self.set(versions.cluster, to).await;
-                }
+        let (mut members, mut turns) = (self.members.clone(), while_leading::<u32>(&self.raft));
+        while let Some(tries) = turns.when(decision_due(&mut members)).await {
+            let now = members.borrow_and_update().clone();
+            if now.cluster.is_none() {
+                continue;
             }
-            // A downgrade waits for its turn, as in etcd: so it can be called off.
-            let turn = if is_first { FIRST_TURN } else { TURN };
-            tokio::select! {
-                () = tokio::time::sleep(turn) => (),
-                Ok(()) = leadership.changed() => (),
-                Ok(()) = members.changed(), if is_first => (),
+            *tries += 1;
+            let (versions, servers) = (now.versions, self.oldest_server().await);
+            let wait = versions.cluster.is_none() && servers.is_none() && *tries <= FIRST_TURNS;
+            if let Some(to) = versions.decide(servers).filter(|_| !wait) {
+                self.set(versions.cluster, to).await;
             }
         }
     }
@@ -133,7 +125,8 @@ impl VersionKeeper {
         if period.is_zero() {
             return;
         }
-        while leads_after(period, &self.raft).await {
+        let mut turns = while_leading(&self.raft);
+        while let Some(()) = turns.after(period).await {
             let versions = self.members.borrow().versions;
             let Some(target) = versions.downgrade else { continue };
             if !versions.is_downgraded(self.servers().await.into_iter()) {
@@ -190,6 +183,16 @@ impl VersionKeeper {
         let members = self.members.borrow().clone();
         let answers = self.programs.ask_all(&members, VersionsAsked::default()).await;
         answers.into_iter().map(|answer| Version::parse(&answer?.server)).collect()
+    }
+}
+
+/// Returns when the cluster's version should be looked at again.
+async fn decision_due(members: &mut watch::Receiver<Arc<Members>>) {
+    let is_first = members.borrow().versions.storage().is_none();
+    // A downgrade waits for its turn, as in etcd: so it can be called off.
+    tokio::select! {
+        () = tokio::time::sleep(if is_first { FIRST_TURN } else { TURN }) => (),
+        Ok(()) = members.changed(), if is_first => (),
     }
 }
 

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{
-    node::{Caller, Error, Node},
+    node::{Caller, Error, Node, leader::turns::while_leading},
     state_machine::Rejection,
 };
 use base::proto::etcdserverpb::CompactionRequest;
@@ -29,7 +29,7 @@ const LOOKS: u32 = 10;
 /// How often revisions are counted, as in etcd.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Compacts from time to time while this member leads; never returns.
+/// Compacts from time to time while this member leads.
 pub async fn run(node: Node, retention: Retention) {
     match retention {
         Retention::Period(period) => by_time(node, period).await,
@@ -42,7 +42,8 @@ async fn by_time(node: Node, period: Duration) {
     loop {
         tokio::time::sleep(history.pause()).await;
         let Some(revision) = history.look(current(&node), Instant::now()) else { continue };
-        if !leads(&node) {
+        // Followers keep the history too, for the day when they lead.
+        if !node.membership.raft.leads() {
             continue;
         }
         let start = Instant::now();
@@ -74,10 +75,10 @@ async fn by_time(node: Node, period: Duration) {
 async fn by_revisions(node: Node, count: u64) {
     let count = i64::try_from(count).unwrap_or(i64::MAX);
     let mut done = 0;
-    loop {
-        tokio::time::sleep(REVISIONS_INTERVAL).await;
+    let mut turns = while_leading(&node.membership.raft);
+    while let Some(()) = turns.after(REVISIONS_INTERVAL).await {
         let revision = current(&node).saturating_sub(count);
-        if revision <= 0 || revision == done || !leads(&node) {
+        if revision <= 0 || revision == done {
             continue;
         }
         let start = Instant::now();
@@ -145,10 +146,6 @@ impl History {
 
 fn current(node: &Node) -> i64 {
     node.watch.head().get()
-}
-
-fn leads(node: &Node) -> bool {
-    *node.status.leader().borrow() == Some(node.identity.member)
 }
 
 /// A revision that has been compacted already counts as done.

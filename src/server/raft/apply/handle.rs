@@ -1,0 +1,222 @@
+//! The state machine as openraft sees it: hands entries and snapshots to the apply thread.
+
+use std::io;
+
+use futures::{Stream, StreamExt};
+use openraft::{
+    EntryPayload, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
+    type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf},
+};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
+use tracing::info;
+
+use super::{Applier, BATCH_BYTES_MAX, Job, decode_command};
+use crate::{
+    raft::{
+        formats::Formats,
+        pictures::{Picture, Pictures},
+        type_config::{
+            BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
+            decode_stored_membership, encode_membership, encode_stored_membership,
+            log_id_from_open, log_id_to_open,
+        },
+    },
+    state_machine::{self, Payload},
+    storage::{self, Position, Storage},
+};
+use base::log::Log;
+
+/// Entries applied with one write, at most.
+const BATCH_ENTRIES_MAX: usize = 4096;
+
+/// Jobs waiting for the apply thread. openraft gives one at a time; a snapshot may come on top.
+const JOBS_MAX: usize = 4;
+
+/// openraft's way to the apply thread.
+#[derive(Clone)]
+pub(crate) struct ApplyHandle {
+    jobs: mpsc::Sender<Job>,
+    storage: Storage,
+    log: Log,
+    pictures: Pictures,
+    formats: Formats,
+    /// Held as long as one openraft may use this handle.
+    _hand: Option<TaskTrackerToken>,
+}
+
+impl Applier {
+    /// The handle for openraft, and the loop that does the work until every handle is gone.
+    pub(crate) fn split(
+        self,
+        log: Log,
+        pictures: Pictures,
+    ) -> (ApplyHandle, impl Future<Output = ()> + Send + 'static) {
+        let (jobs, inbox) = mpsc::channel(JOBS_MAX);
+        let (storage, formats) = (self.storage.clone(), self.formats.clone());
+        let handle = ApplyHandle { jobs, storage, log, pictures, formats, _hand: None };
+        (handle, self.run(inbox))
+    }
+}
+
+impl ApplyHandle {
+    /// A handle for one openraft, counted in `hands` as long as that may change the state.
+    pub(crate) fn in_hand(&self, hands: &TaskTracker) -> ApplyHandle {
+        ApplyHandle { _hand: Some(hands.token()), ..self.clone() }
+    }
+
+    async fn ask<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> io::Result<T> {
+        let (sender, answer) = oneshot::channel();
+        self.jobs.send(job(sender)).await.map_err(|_| stopped())?;
+        answer.await.map_err(|_| stopped())
+    }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the apply thread has stopped")
+}
+
+/// A snapshot on its way out, or one that has come in.
+pub(crate) enum SnapshotData {
+    /// A picture of this member's store, to be read while it is sent. A witness's is of use only to
+    /// itself.
+    Outgoing(Picture),
+    /// Another member's store, received and not yet in force.
+    Incoming(storage::Import),
+}
+
+impl RaftStateMachine<TypeConfig> for ApplyHandle {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Flusher;
+
+    async fn applied_state(
+        &mut self,
+    ) -> io::Result<(Option<LogIdOf<TypeConfig>>, OpenStoredMembership)> {
+        let position = self.ask(Job::Position).await?;
+        open_position(position)
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
+    {
+        loop {
+            let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+            while batch.len() < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_MAX {
+                let Some(next) = entries.next().await else { break };
+                let (entry, responder) = next?;
+                if let EntryPayload::Normal(command) = &entry.payload {
+                    bytes += command.bytes.len();
+                }
+                batch.push(decode_open(entry, &self.formats)?);
+                responders.extend(responder);
+            }
+            if batch.is_empty() {
+                return Ok(());
+            }
+            self.ask(|done| Job::Apply(batch, done)).await??;
+            for responder in responders {
+                responder.send(());
+            }
+        }
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Flusher {
+        Flusher { storage: self.storage.clone(), pictures: self.pictures.clone() }
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
+        let import = match snapshot {
+            SnapshotData::Incoming(import) => import,
+            SnapshotData::Outgoing(picture) => copy(&picture.store, &self.storage)?,
+        };
+        let position = Position {
+            applied: meta.last_log_id.as_ref().map(log_id_from_open),
+            membership: decode_stored_membership(encode_stored_membership(&meta.last_membership))
+                .map_err(io::Error::other)?,
+        };
+        // openraft has just cut off the entries that conflict with the snapshot. If the state came
+        // first and the power went, they would stand behind it as if they followed from it.
+        self.log.flushed().await?;
+        self.ask(|done| Job::Install(import, position, done)).await?
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
+        let interrupted = self.pictures.interrupted(self.log.state().purged);
+        let picture = interrupted.unwrap_or_else(|| self.pictures.make(self.storage.snapshot()));
+        let meta = snapshot_meta(&picture.store)?;
+        Ok(meta.last_log_id.is_some().then(|| SnapshotOf::<TypeConfig, SnapshotData> {
+            meta,
+            snapshot: SnapshotData::Outgoing(picture),
+        }))
+    }
+}
+
+/// A picture of one store as what another one has received.
+fn copy(picture: &storage::Snapshot, to: &Storage) -> io::Result<storage::Import> {
+    let mut import = to.begin_import().map_err(io::Error::other)?;
+    for chunk in picture.export() {
+        import.chunk(chunk.map_err(io::Error::other)?).map_err(io::Error::other)?;
+    }
+    Ok(import)
+}
+
+/// Builds what openraft calls a snapshot: makes the state durable, so that the log may be purged.
+/// Data is copied only when a member needs it.
+pub(crate) struct Flusher {
+    storage: Storage,
+    pictures: Pictures,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Flusher {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
+        // Taken before the flush, so everything in it is durable once the flush is done.
+        let snapshot = self.storage.snapshot();
+        let meta = snapshot_meta(&snapshot)?;
+        let storage = self.storage.clone();
+        storage::off_thread(move || storage.flush()).await.map_err(io::Error::other)?;
+        let snapshot_index = meta.last_log_id.as_ref().map(|id| id.index);
+        info!(snapshot_index, "saved snapshot");
+        Ok(SnapshotOf::<TypeConfig, SnapshotData> {
+            meta,
+            snapshot: SnapshotData::Outgoing(self.pictures.make(snapshot)),
+        })
+    }
+}
+
+fn snapshot_meta(snapshot: &storage::Snapshot) -> io::Result<SnapshotMetaOf<TypeConfig>> {
+    let position = snapshot.position().map_err(io::Error::other)?;
+    let (last_log_id, last_membership) = open_position(position)?;
+    Ok(SnapshotMetaOf::<TypeConfig> { last_log_id, last_membership })
+}
+
+pub(crate) fn open_position(
+    position: Position,
+) -> io::Result<(Option<LogIdOf<TypeConfig>>, OpenStoredMembership)> {
+    let membership = match position.membership {
+        None => OpenStoredMembership::default(),
+        Some((id, encoded)) => OpenStoredMembership::new(
+            Some(log_id_to_open(id)),
+            decode_membership(encoded).map_err(|error: BadMembership| io::Error::other(error))?,
+        ),
+    };
+    Ok((position.applied.map(log_id_to_open), membership))
+}
+
+fn decode_open(entry: OpenEntry, formats: &Formats) -> io::Result<state_machine::Entry> {
+    let payload = match entry.payload {
+        EntryPayload::Blank => Payload::Blank,
+        EntryPayload::Membership(membership) => Payload::Membership(encode_membership(&membership)),
+        EntryPayload::Normal(command) => Payload::Command(decode_command(command.bytes, formats)?),
+    };
+    Ok(state_machine::Entry { id: log_id_from_open(&entry.log_id), payload })
+}
