@@ -124,7 +124,7 @@ tools() {
     row 'a changed line of a tool: until it runs, worst' "$(most <"$work/binary")" '<=' 10 s
 }
 
-# Each is a whole one: it compiles, and would be told of by --help, applied by all members, or shown at /metrics.
+# Each is a whole one: it compiles, keeps the house rules, and would be told of by --help, applied by all members, or shown at /metrics.
 files() {
     local what count most=0
     clone
@@ -137,6 +137,8 @@ files() {
     done
     make -C "$work/clone" --no-print-directory setup >&2
     (cd "$work/clone" && timed cargo check --workspace >/dev/null)
+    # Without cargo, which would build the server for it.
+    (cd "$work/clone" && rustc --edition 2024 --test tests/tidy.rs -o "$work/tidy" && timed "$work/tidy" >/dev/null)
     row 'files that a new setting, command or metric touches, most' "$most" '<=' 2 ''
 }
 

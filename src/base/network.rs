@@ -62,7 +62,7 @@ impl FromStr for PeerUrl {
             "https" => (true, false),
             "unix" => (false, true),
             "unixs" => (true, true),
-            _ => return Err(error("its scheme is none of http, https, unix, unixs")),
+            _ => return Err(error("its scheme is not http, https, unix or unixs")),
         };
         if unix {
             return match rest {
@@ -341,7 +341,7 @@ mod tests {
             assert!(error.contains(url) && error.contains(reason), "{error}");
         }
         check("10.0.0.1:2380", "no scheme");
-        check("ftp://10.0.0.1:2380", "scheme is none of");
+        check("ftp://10.0.0.1:2380", "scheme is not");
         check("http://10.0.0.1", "no port");
         check("http://10.0.0.1:99999", "port is not");
         check("http://::1:2380", "brackets");

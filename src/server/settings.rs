@@ -60,6 +60,14 @@ macro_rules! settings {
 
 settings! {
     Member {
+        heartbeat_interval: u64 = "100",
+            "Milliseconds between two heartbeats of a leader.";
+        election_timeout: u64 = "1000",
+            "Milliseconds without a leader until an election starts.";
+        socket_reuse_address: bool = "false",
+            "Set SO_REUSEADDR on listeners.";
+        enable_grpc_gateway: bool = "true",
+            "Serve the JSON gateway.";
         snapshot_count: u64 = "10000" or "10000",
             "Applied entries after which older log entries may be dropped.";
         initial_election_tick_advance: bool = "true",
@@ -86,14 +94,52 @@ settings! {
             "Set SO_REUSEPORT on listeners.";
     }
     Clustering {
+        discovery_dial_timeout: Duration = "2s",
+            "Discovery: time to connect.";
+        discovery_request_timeout: Duration = "5s",
+            "Discovery: time for a request.";
+        discovery_keepalive_time: Duration = "2s",
+            "Discovery: time between two pings.";
+        discovery_keepalive_timeout: Duration = "6s",
+            "Discovery: time to wait for the answer to a ping.";
+        discovery_insecure_transport: bool = "true",
+            "Discovery: connect without TLS.";
+        discovery_insecure_skip_tls_verify: bool = "false",
+            "Discovery: do not check the server's certificate.";
         strict_reconfig_check: bool = "true",
             "Refuse changes of membership that would cost the quorum.";
     }
+    Security {
+        self_signed_cert_validity: u64 = "1",
+            "Years for which made certificates are valid.";
+    }
+    Auth {
+        bcrypt_cost: u64 = "10",
+            "Cost of hashing a password.";
+        auth_token_ttl: u64 = "300" or "300",
+            "Seconds for which a simple token is valid.";
+    }
+    Monitoring {
+        enable_pprof: bool = "false",
+            "Serve profiles under /debug/pprof/.";
+    }
     Logging {
+        enable_log_rotation: bool = "false",
+            "Rotate the file of log-outputs.";
         warning_unary_request_duration: Duration = "300ms" or "300ms",
             "Time after which a request is logged as slow.";
     }
+    Tracing {
+        enable_distributed_tracing: bool = "false",
+            "Send traces.";
+        distributed_tracing_sampling_rate: i64 = "0",
+            "Traces sent per million.";
+    }
     Features {
+        corrupt_check_time: Duration = "0s",
+            "Time between two comparisons of the members' data; 0 for never.";
+        compact_hash_check_time: Duration = "1m",
+            "Time between two comparisons of the members' compaction hashes.";
         compaction_batch_limit: i64 = "1000",
             "Most revisions deleted in one batch of a compaction.";
         compaction_sleep_interval: Duration = "0s" or "10ms",

@@ -99,7 +99,7 @@ fn levels(text: &str) -> Result<Levels, String> {
 
 /// A number with its unit.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no duration; one is 90s, 10m, 1h");
+    let wrong = || format!("{text:?} is not a duration such as 90s, 10m or 1h");
     let unit = text.find(char::is_alphabetic).ok_or_else(wrong)?;
     let (number, unit) = text.split_at(unit);
     let seconds = match unit {

@@ -229,7 +229,7 @@ impl Rows<'_> {
                     self.descend(child)?;
                 }
                 Kind::Meta | Kind::Freelist => {
-                    return Err(page.corrupt("it is no page of a bucket"));
+                    return Err(page.corrupt("it is not a bucket's page"));
                 }
             }
         }
@@ -256,7 +256,7 @@ impl Page {
         };
         let kinds = [Kind::Branch, Kind::Leaf, Kind::Meta, Kind::Freelist];
         let kind = kinds.into_iter().find(|kind| *kind as u16 == flags);
-        let kind = kind.ok_or_else(|| corrupt("it is of no known kind"))?;
+        let kind = kind.ok_or_else(|| corrupt("its kind is unknown"))?;
         Ok(Page { number, kind, count: count.into(), bytes })
     }
 

@@ -233,6 +233,6 @@ impl Connection {
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
         let answer = AuthClient::new(channel).authenticate(request).await.map_err(of_status)?;
         let token = answer.into_inner().token.parse();
-        token.map(Some).map_err(|_| interrupted("the token is no text"))
+        token.map(Some).map_err(|_| interrupted("the token is not valid text"))
     }
 }

@@ -104,7 +104,7 @@ fn migrate(data_dir: &str, target: &str) -> Result<String, Failure> {
     match version::SERVER.starts_with(target) {
         true => Ok(format!("{data_dir} needs no migration: storage version up-to-date\n")),
         false => Err(failed(format!(
-            "{data_dir} is no data of etcd, and its format has no versions of etcd; to go to etcd \
+            "{data_dir} does not hold etcd's data, so etcd's versions don't apply; to go to etcd \
              {target}, save a snapshot and restore it with that release's etcdutl"
         ))),
     }

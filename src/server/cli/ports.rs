@@ -14,7 +14,6 @@ use super::doors::{Door, Doors};
 use crate::{
     config::{Address, Config, ListenUrl, Place, Url},
     http::{self, Fronts, Places, TlsSource},
-    settings::Settings,
 };
 use base::{
     network::{listen, remove_left_over},
@@ -94,7 +93,7 @@ impl Ports {
         stopping: &CancellationToken,
     ) {
         let tls = tls.map(|tls| Arc::new(move || tls.current()) as TlsSource);
-        let settings = connections(&doors.config.settings);
+        let settings = http::Connections::from(&doors.config.settings);
         for port in self.bound {
             let fronts = port.fronts(doors, tls.as_ref());
             let (places, stopping) = (self.places.clone(), stopping.clone());
@@ -168,17 +167,6 @@ fn tell_served(url: &str, securely: bool) {
             traffic = TRAFFIC,
             address, "serving client traffic insecurely; this is strongly discouraged!"
         );
-    }
-}
-
-fn connections(settings: &Settings) -> http::Connections {
-    let (interval, timeout) = (settings.grpc_keepalive_interval, settings.grpc_keepalive_timeout);
-    // As in etcd, zero for either of them switches pings off.
-    let pings = !interval.is_zero() && !timeout.is_zero();
-    http::Connections {
-        streams_max: Some(settings.max_concurrent_streams).filter(|most| *most < u32::MAX),
-        ping_after: pings.then_some(interval),
-        ping_patience: timeout,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{Error, Warning, raw::RawConfig};
-use crate::settings::duration;
+use crate::{node::credentials, settings::duration};
 
 /// How users authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,17 +30,16 @@ pub enum AuthToken {
 }
 
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
-const COST_DEFAULT: u32 = 10;
-const TTL_DEFAULT: Duration = Duration::from_mins(5);
+const JWT_TTL_DEFAULT: Duration = Duration::from_mins(5);
 const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 pub(super) fn check(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Auth, Error> {
-    let given = raw.count("bcrypt-cost");
+    let given = raw.settings().bcrypt_cost;
     let cost = u32::try_from(given).ok().filter(|cost| COSTS.contains(cost));
     if cost.is_none() {
         warnings.push(Warning::BcryptCost(given));
     }
-    let bcrypt_cost = cost.unwrap_or(COST_DEFAULT);
+    let bcrypt_cost = cost.unwrap_or_else(|| credentials::Options::default().bcrypt_cost);
     Ok(Auth { token: token(raw, warnings)?, bcrypt_cost })
 }
 
@@ -61,10 +60,7 @@ fn token(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<AuthToken, Erro
     match kind {
         "" => Ok(AuthToken::None),
         "simple" => {
-            // As in etcd, zero stands for the default.
-            let ttl = Some(Duration::from_secs(raw.count("auth-token-ttl")));
-            let ttl = ttl.filter(|ttl| !ttl.is_zero()).unwrap_or(TTL_DEFAULT);
-            Ok(AuthToken::Simple { ttl })
+            Ok(AuthToken::Simple { ttl: Duration::from_secs(raw.settings().auth_token_ttl) })
         }
         "jwt" => {
             let mut option = |name| options.remove(name).filter(|value| !value.is_empty());
@@ -73,12 +69,12 @@ fn token(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<AuthToken, Erro
                 let names = options.into_keys().map(str::to_owned);
                 warnings.push(Warning::UnknownTokenOptions(names.collect()));
             }
-            let ttl = ttl.map_or(Some(TTL_DEFAULT), duration::parse);
+            let ttl = ttl.map_or(Some(JWT_TTL_DEFAULT), duration::parse);
             Ok(AuthToken::Jwt {
                 sign_method: sign_method.ok_or_else(|| invalid("sign-method is missing"))?.into(),
                 public_key: public_key.map(PathBuf::from),
                 private_key: private_key.map(PathBuf::from),
-                ttl: ttl.ok_or_else(|| invalid("ttl is no duration"))?,
+                ttl: ttl.ok_or_else(|| invalid("ttl is not a duration"))?,
             })
         }
         _ => Err(invalid("expected simple or jwt")),

@@ -84,8 +84,8 @@ fn labels(raw: &RawConfig) -> Result<Labels, Error> {
         return Err(Error::ZoneWithoutRegion(labels.zone));
     }
     match role {
-        Role::Witness if raw.bool("force-new-cluster") => Err(Error::WitnessForced),
-        Role::Read if raw.bool("force-new-cluster") => Err(Error::ReaderForced),
+        Role::Witness if raw.settings().force_new_cluster => Err(Error::WitnessForced),
+        Role::Read if raw.settings().force_new_cluster => Err(Error::ReaderForced),
         Role::Voter | Role::Read | Role::Witness => Ok(labels),
     }
 }

@@ -95,7 +95,8 @@ impl Discovery {
 }
 
 fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Result<Registry, Error> {
-    let secure = !raw.bool("discovery-insecure-transport");
+    let settings = raw.settings();
+    let secure = !settings.discovery_insecure_transport;
     let file = |flag| Some(PathBuf::from(raw.text(flag))).filter(|path| path.as_os_str() != "");
     let shown = match (file("discovery-cert"), file("discovery-key")) {
         (Some(cert), Some(key)) => Some(tls::Pair { cert, key }),
@@ -113,7 +114,7 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     // As in etcd's client, the flags decide for an endpoint without a scheme.
     let tls = secure || shown.is_some() || authority.is_some();
     let trust = match authority {
-        _ if raw.bool("discovery-insecure-skip-tls-verify") => tls::Trust::Anybody,
+        _ if settings.discovery_insecure_skip_tls_verify => tls::Trust::Anybody,
         Some(path) => tls::Trust::File(path),
         None => tls::Trust::System,
     };
@@ -125,10 +126,10 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
     Ok(Registry {
         endpoints: endpoints.collect::<Result<_, _>>()?,
         token: token.to_owned(),
-        dial_timeout: raw.duration("discovery-dial-timeout"),
-        request_timeout: raw.duration("discovery-request-timeout"),
-        keepalive_time: raw.duration("discovery-keepalive-time"),
-        keepalive_timeout: raw.duration("discovery-keepalive-timeout"),
+        dial_timeout: settings.discovery_dial_timeout,
+        request_timeout: settings.discovery_request_timeout,
+        keepalive_time: settings.discovery_keepalive_time,
+        keepalive_timeout: settings.discovery_keepalive_timeout,
         tls: tls::Dialling { shown, trust, flags: FLAGS },
         user: (!name.is_empty()).then(|| User {
             name: name.to_owned(),

@@ -289,6 +289,12 @@ fn read_value(
         (Kind::Duration, Value::Number { json, .. }) if json.parse::<u64>().is_ok() => {
             format!("{json}ns")
         }
+        // Text that counts something: Helm writes a million as `1e+06`.
+        (Kind::Text, Value::Number { json, written })
+            if flag.name == "auto-compaction-retention" && written.parse::<u64>().is_err() =>
+        {
+            json.to_owned()
+        }
         (Kind::Anything, _) => return Ok(()),
         (
             Kind::List | Kind::Bool | Kind::Count | Kind::Count32 | Kind::Number | Kind::Duration,

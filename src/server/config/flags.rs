@@ -1,5 +1,6 @@
-//! The flags whose values are more than a number or a switch, with their defaults; for the others
-//! see [`Settings`].
+//! The flags that are not [`Settings`], with their defaults: those whose values are more than a
+//! number or a switch, those without effect, and those of TLS, which are read by name because
+//! clients and peers have one set each.
 
 use Effect::{Acts, Inert};
 use Kind::{
@@ -41,10 +42,6 @@ const FLAGS: &[Flag] = &[
         "Directory that holds this member's data."),
     flag(Member, "wal-dir", Text, "", Acts,
         "Directory for the Raft log, to keep it on a disk of its own."),
-    flag(Member, "heartbeat-interval", Count, "100", Acts,
-        "Milliseconds between two heartbeats of a leader."),
-    flag(Member, "election-timeout", Count, "1000", Acts,
-        "Milliseconds without a leader until an election starts."),
     flag(Member, "listen-peer-urls", Urls, "http://localhost:2380", Acts,
         "URLs to listen on for other members."),
     flag(Member, "listen-client-urls", Urls, "http://localhost:2379", Acts,
@@ -63,10 +60,6 @@ const FLAGS: &[Flag] = &[
         "Most operations in one commit of bbolt, which is not used here."),
     flag(Member, "grpc-keepalive-min-time", Duration, "5s", Inert,
         "Shortest time that a client must leave between two pings."),
-    flag(Member, "socket-reuse-address", Bool, "false", Acts,
-        "Set SO_REUSEADDR on listeners."),
-    flag(Member, "enable-grpc-gateway", Bool, "true", Acts,
-        "Serve the JSON gateway."),
     flag(Member, "raft-read-timeout", Duration, "5s", Inert,
         "How long a connection to a peer may be silent; here the election timeout."),
     flag(Member, "raft-write-timeout", Duration, "5s", Inert,
@@ -88,18 +81,6 @@ const FLAGS: &[Flag] = &[
         "Discovery: token of the cluster."),
     flag(Clustering, "discovery-endpoints", List, "", Acts,
         "Discovery: endpoints of the service."),
-    flag(Clustering, "discovery-dial-timeout", Duration, "2s", Acts,
-        "Discovery: time to connect."),
-    flag(Clustering, "discovery-request-timeout", Duration, "5s", Acts,
-        "Discovery: time for a request."),
-    flag(Clustering, "discovery-keepalive-time", Duration, "2s", Acts,
-        "Discovery: time between two pings."),
-    flag(Clustering, "discovery-keepalive-timeout", Duration, "6s", Acts,
-        "Discovery: time to wait for the answer to a ping."),
-    flag(Clustering, "discovery-insecure-transport", Bool, "true", Acts,
-        "Discovery: connect without TLS."),
-    flag(Clustering, "discovery-insecure-skip-tls-verify", Bool, "false", Acts,
-        "Discovery: do not check the server's certificate."),
     flag(Clustering, "discovery-cert", Text, "", Acts,
         "Discovery: certificate to show."),
     flag(Clustering, "discovery-key", Text, "", Acts,
@@ -161,8 +142,6 @@ const FLAGS: &[Flag] = &[
         "Host names, one of which a member's certificate must hold."),
     flag(Security, "peer-auto-tls", Bool, "false", Acts,
         "Make a certificate for connections between members, which then do not check each other."),
-    flag(Security, "self-signed-cert-validity", Count, "1", Acts,
-        "Years for which made certificates are valid."),
     flag(Security, "peer-crl-file", Text, "", Acts,
         "Revoked certificates of members (DER)."),
     flag(Security, "cipher-suites", List, "", Acts,
@@ -178,13 +157,7 @@ const FLAGS: &[Flag] = &[
 
     flag(Auth, "auth-token", Text, "simple", Acts,
         "Kind of token: simple or jwt, with options."),
-    flag(Auth, "bcrypt-cost", Count, "10", Acts,
-        "Cost of hashing a password."),
-    flag(Auth, "auth-token-ttl", Count, "300", Acts,
-        "Seconds for which a simple token is valid."),
 
-    flag(Monitoring, "enable-pprof", Bool, "false", Acts,
-        "Serve profiles under /debug/pprof/."),
     flag(Monitoring, "metrics", Text, "basic", Acts,
         "'extensive' for histograms of every gRPC method."),
     flag(Monitoring, "listen-metrics-urls", Urls, "", Acts,
@@ -198,29 +171,18 @@ const FLAGS: &[Flag] = &[
         "Lowest level to log: debug, info, warn, error, panic or fatal."),
     flag(Logging, "log-format", Text, "json", Acts,
         "Format of log lines: json or console."),
-    flag(Logging, "enable-log-rotation", Bool, "false", Acts,
-        "Rotate the file of log-outputs."),
     flag(Logging, "log-rotation-config-json", Text, LOG_ROTATION, Acts,
         "Rotation of log files, as JSON."),
 
-    flag(Tracing, "enable-distributed-tracing", Bool, "false", Acts,
-        "Send traces."),
     flag(Tracing, "distributed-tracing-address", Text, "localhost:4317", Acts,
         "Address of the trace collector."),
     flag(Tracing, "distributed-tracing-service-name", Text, "etcd", Acts,
         "Name of the service in traces."),
     flag(Tracing, "distributed-tracing-instance-id", Text, "", Acts,
         "Name of this member in traces."),
-    flag(Tracing, "distributed-tracing-sampling-rate", Number, "0", Acts,
-        "Traces sent per million."),
 
-    flag(Features, "corrupt-check-time", Duration, "0s", Acts,
-        "Time between two comparisons of the members' data; 0 for never."),
-    flag(Features, "compact-hash-check-time", Duration, "1m", Acts,
-        "Time between two comparisons of the members' compaction hashes."),
     flag(Features, "peer-skip-client-san-verification", Bool, "false", Acts,
         "Do not check a member's address against its certificate."),
-
 ];
 
 const V2_DEPRECATION: &[&str] =

@@ -37,10 +37,10 @@ pub(super) fn http(raw: &RawConfig, clients: &Listeners) -> Result<Http, Error> 
     };
     Ok(Http {
         listen,
-        gateway: raw.bool("enable-grpc-gateway"),
+        gateway: raw.settings().enable_grpc_gateway,
         cors: urls(raw, "cors", origin, String::clone)?.into_iter().collect(),
         host_whitelist: names(raw.text("host-whitelist")),
-        profiles: raw.bool("enable-pprof"),
+        profiles: raw.settings().enable_pprof,
         // As in etcd, any other word means basic.
         metrics: match raw.text("metrics") {
             "extensive" => Extent::Extensive,

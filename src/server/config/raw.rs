@@ -1,7 +1,7 @@
 //! The settings as given: flags and environment, or a file in their place. Each value is known to
 //! be of its flag's kind.
 
-use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
 
 use super::{
     Error, Features, Warning, file,
@@ -9,7 +9,7 @@ use super::{
     removed::{self, Becomes, REMOVED},
     value,
 };
-use crate::settings::{Settings, duration, number};
+use crate::settings::{Settings, number};
 
 /// What a command line asks for.
 #[derive(Debug)]
@@ -253,18 +253,6 @@ impl RawConfig {
 
     pub(crate) fn bool(&self, name: &str) -> bool {
         number::bool(self.text(name)).expect(CHECKED)
-    }
-
-    pub(crate) fn count(&self, name: &str) -> u64 {
-        number::count(self.text(name)).expect(CHECKED)
-    }
-
-    pub(crate) fn number(&self, name: &str) -> i64 {
-        number::number(self.text(name)).expect(CHECKED)
-    }
-
-    pub(crate) fn duration(&self, name: &str) -> Duration {
-        duration::parse(self.text(name)).expect(CHECKED)
     }
 
     pub(crate) fn settings(&self) -> Settings {

@@ -7,8 +7,8 @@ const SAMPLING_RATE_MAX: i64 = 1_000_000;
 
 pub(crate) fn corruption_checks(raw: &RawConfig) -> Result<CorruptionRules, Error> {
     let features = raw.features();
-    let period = raw.duration("corrupt-check-time");
-    let compaction_period = raw.duration("compact-hash-check-time");
+    let period = raw.settings().corrupt_check_time;
+    let compaction_period = raw.settings().compact_hash_check_time;
     if compaction_period.is_zero() {
         return Err(Error::ZeroHashCheckTime);
     }
@@ -30,10 +30,10 @@ pub struct Tracing {
 }
 
 pub(crate) fn tracing(raw: &RawConfig) -> Result<Option<Tracing>, Error> {
-    if !raw.bool("enable-distributed-tracing") {
+    if !raw.settings().enable_distributed_tracing {
         return Ok(None);
     }
-    let sampling_rate = match raw.number("distributed-tracing-sampling-rate") {
+    let sampling_rate = match raw.settings().distributed_tracing_sampling_rate {
         ..0 => return Err(Error::Tracing("tracing sampling rate must be positive")),
         rate if rate > SAMPLING_RATE_MAX => {
             return Err(Error::Tracing("tracing sampling rate must be less than 1000000"));

@@ -76,7 +76,7 @@ fn tokens_and_the_cost_of_passwords_are_taken_from_their_flags() {
         ("jwt,sign-method", "each option is a name and a value"),
         ("jwt,sign-method=a=b", "each option is a name and a value"),
         ("jwt,ttl=1m,ttl=2m,sign-method=RS256", "an option is given twice"),
-        ("jwt,ttl=soon,sign-method=RS256", "ttl is no duration"),
+        ("jwt,ttl=soon,sign-method=RS256", "ttl is not a duration"),
     ] {
         let error = read(&format!("--auth-token={value}")).unwrap_err();
         assert_eq!(error.to_string(), "auth: invalid auth options");

@@ -45,7 +45,8 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
 
 /// `election` is at least five times `heartbeat`.
 fn of_flags(raw: &RawConfig) -> Result<Timing, Error> {
-    let (heartbeat_ms, election_ms) = (raw.count(HEARTBEAT), raw.count(ELECTION));
+    let settings = raw.settings();
+    let (heartbeat_ms, election_ms) = (settings.heartbeat_interval, settings.election_timeout);
     if heartbeat_ms == 0 {
         return Err(Error::ZeroInterval(HEARTBEAT));
     }

@@ -86,7 +86,7 @@ fn consistent_index(database: &Database) -> Result<u64, Error> {
     let bytes = row.unwrap_or(&[0; 8]).try_into();
     let bytes = bytes.map_err(|_| Error::Row {
         bucket: names::META,
-        what: format!("{} is no number", names::CONSISTENT_INDEX),
+        what: format!("{} is not a number", names::CONSISTENT_INDEX),
     })?;
     Ok(u64::from_be_bytes(bytes))
 }

@@ -134,7 +134,7 @@ pub(super) fn floor(database: &Database) -> Result<(Option<Revision>, bool), Err
         Some(key) if key.starts_with(&[0; 8]) => Ok(Some(Revision::BEFORE_ALL)),
         Some(key) => match parse_etcd_key(key) {
             Some((at, _)) => Ok(Some(at.main)),
-            None => Err(row(names::META, format!("{name} is no revision"))),
+            None => Err(row(names::META, format!("{name} is not a revision"))),
         },
     };
     let finished = revision(names::FINISHED_COMPACTION)?;
@@ -218,7 +218,7 @@ fn auth(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
     let rows = database.small_bucket(names::AUTH)?;
     let Some(revision) = rows.get(names::AUTH_REVISION.as_bytes()) else { return Ok(()) };
     if revision.len() != 8 {
-        return Err(row(names::AUTH, format!("{} is no number", names::AUTH_REVISION)));
+        return Err(row(names::AUTH, format!("{} is not a number", names::AUTH_REVISION)));
     }
     let enabled = rows.get(names::AUTH_ENABLED.as_bytes()).is_some_and(|row| row == &[1]);
     let value = [&[u8::from(enabled)], revision.as_slice()].concat();

@@ -35,7 +35,10 @@ use super::{
     socket::Held,
     unread::ReadToEnd,
 };
-use crate::grpc::{CommonName, is_grpc};
+use crate::{
+    grpc::{CommonName, is_grpc},
+    settings::Settings,
+};
 use base::tls;
 
 /// How long a TLS handshake may take. Each has a task of its own, so a slow one holds up no other.
@@ -59,13 +62,16 @@ pub struct Connections {
     pub ping_patience: Duration,
 }
 
-impl Default for Connections {
-    /// As in etcd: a silent client is pinged after two hours and has 20 seconds to answer.
-    fn default() -> Connections {
+impl From<&Settings> for Connections {
+    fn from(settings: &Settings) -> Connections {
+        let (interval, timeout) =
+            (settings.grpc_keepalive_interval, settings.grpc_keepalive_timeout);
+        // As in etcd, zero for either of them switches pings off.
+        let pings = !interval.is_zero() && !timeout.is_zero();
         Connections {
-            streams_max: None,
-            ping_after: Some(Duration::from_hours(2)),
-            ping_patience: Duration::from_secs(20),
+            streams_max: Some(settings.max_concurrent_streams).filter(|most| *most < u32::MAX),
+            ping_after: pings.then_some(interval),
+            ping_patience: timeout,
         }
     }
 }
@@ -78,6 +84,10 @@ const HTTP2_RESETS_PENDING_MAX: usize = 1000;
 /// Bytes of a request's headers: as many as Go's server accepts. Tokens and what proxies add exceed
 /// the 16 KiB that hyper would allow.
 const HEADER_BYTES_MAX: u32 = (1 << 20) + 4096;
+
+/// Header lines of an HTTP/1.1 request. Go has no limit; hyper reserves room for this many with
+/// each request, and would take 100.
+const HEADER_LINES_MAX: usize = 4096;
 
 /// Returns the TLS settings for each new connection, so that renewed certificates are used at once.
 /// They offer `h2` and `http/1.1`; without the first no gRPC client connects.
@@ -383,6 +393,7 @@ fn protocols(settings: Connections, calls: Started) -> Builder<Started> {
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(None)
+        .max_headers(HEADER_LINES_MAX)
         .max_buf_size(HEADER_BYTES_MAX as usize);
     builder
         .http2()

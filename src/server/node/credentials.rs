@@ -30,6 +30,7 @@ use crate::{
         },
     },
     raft::Raft,
+    settings::Settings,
     state_machine::{Denied, InForce, Judge, Reply, View},
     storage::Storage,
 };
@@ -75,9 +76,10 @@ pub enum TokenKind {
 
 impl Default for Options {
     fn default() -> Options {
+        let Settings { auth_token_ttl, bcrypt_cost, .. } = Settings::default();
         Options {
-            tokens: TokenKind::Simple { ttl: Duration::from_mins(5) },
-            bcrypt_cost: 10,
+            tokens: TokenKind::Simple { ttl: Duration::from_secs(auth_token_ttl) },
+            bcrypt_cost: bcrypt_cost.try_into().expect("the default is small"),
             by_common_name: false,
         }
     }

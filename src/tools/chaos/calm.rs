@@ -137,7 +137,7 @@ impl Members {
             }
             sleep(PAUSE).await;
         }
-        bail!("nobody has led for {LEADER_TIMEOUT:?}")
+        bail!("there has been no leader for {LEADER_TIMEOUT:?}")
     }
 
     /// Returns when the same member has led for `lasting`, known to all, and all have applied what

@@ -132,7 +132,7 @@ fn check(plan: &Plan, wanted: &Plan) -> anyhow::Result<()> {
     );
     ensure!(
         plan.server == wanted.server,
-        "--server can't be changed: the data there is of another program; orrery down first, or choose \
+        "--server can't be changed: another program wrote the data there; orrery down first, or choose \
          another --output"
     );
     if let Some((one, other)) = plan.matrix.contradiction(&wanted.matrix) {

@@ -180,7 +180,7 @@ fn services(output: &Output, state: &State) -> Vec<Service> {
 
 /// The project, as a person would write it.
 fn file(output: &Output, state: &State) -> anyhow::Result<String> {
-    let dir = output.dir().to_str().context("--output is no text")?;
+    let dir = output.dir().to_str().context("--output is not valid text")?;
     let owner = fs::metadata(dir).with_context(|| dir.to_owned())?;
     let owner = format!("{}:{}", owner.uid(), owner.gid());
     let mut text = String::from("# Made by orrery up --compose.\nservices:\n");

@@ -154,13 +154,13 @@ async fn hand_over(
     region: &str,
 ) -> anyhow::Result<()> {
     let leader = shown.members.iter().find(|member| member.id == shown.leader);
-    let leader = leader.context("nobody leads")?;
+    let leader = leader.context("there is no leader")?;
     let mut members = shown.members.iter();
     let can_lead = |it: &&RegionMember| {
         it.region == region && !it.is_learner && it.connected && !state.is_leaving(&it.name)
     };
     let target = members.find(can_lead);
-    let request = MoveLeaderRequest { target_id: target.context("nobody is there")?.id };
+    let request = MoveLeaderRequest { target_id: target.context("no member is there")?.id };
     let endpoints = state.endpoints(&leader.region);
     let endpoint = endpoints.iter().find(|endpoint| endpoint.member == leader.name);
     let channel = output.connect(&endpoint.context("it is not ours")?.url).await?;

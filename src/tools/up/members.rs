@@ -85,7 +85,7 @@ pub(super) fn set_aside(
 /// # Errors
 /// Says which are missing.
 pub(super) async fn check_majority(output: &Output, state: &State) -> anyhow::Result<()> {
-    let members = list(output, state).await.context("cannot ask the cluster who belongs to it")?;
+    let members = list(output, state).await.context("cannot list the cluster's members")?;
     let voters = members.iter().filter(|member| !member.is_learner);
     let asking = voters.map(|member| async {
         let at = state.plan.members.iter().position(|seat| seat.name == member.name);
@@ -220,8 +220,8 @@ async fn join(output: &Output, state: &mut State, name: &str) -> anyhow::Result<
 
 /// Refused until the member has all data.
 async fn promote(output: &Output, state: &State, url: &str) -> anyhow::Result<()> {
-    let member = find(output, state, url).await?.context("somebody has removed it")?;
-    ensure!(!member.name.is_empty(), "it has not said who it is yet");
+    let member = find(output, state, url).await?.context("it has been removed")?;
+    ensure!(!member.name.is_empty(), "it has not published its name yet");
     if member.is_learner {
         let promoted = output.by_any(state, async |channel| {
             let request = MemberPromoteRequest { id: member.id };

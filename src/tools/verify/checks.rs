@@ -107,7 +107,7 @@ impl Connections {
         loop {
             let shown = client.show(RegionsShowRequest {}).await?.into_inner();
             let known = shown.members.iter().find(|known| known.name == member);
-            let known = known.with_context(|| format!("{member} is no member"))?;
+            let known = known.with_context(|| format!("{member} is not a member"))?;
             if known.connected || known.id == shown.leader {
                 return Ok(format!("{member} is connected, {} entries behind", known.lag));
             }

@@ -140,7 +140,7 @@ fn find(region: &str, connect: &Connect, world: &World) -> Result<Way, Refusal> 
         Some(name) => {
             let own = topology.member(name).filter(|seat| seat.region == region);
             let stranger = || {
-                let text = format!("{name} is no member in {region}");
+                let text = format!("{name} is not a member in {region}");
                 Refusal::new("407 Proxy Authentication Required", text)
             };
             spot(own.ok_or_else(stranger)?)

@@ -47,11 +47,11 @@ pub(crate) enum Error {
     Form(#[from] serde_json::Error),
     #[error("{rows} rows for {names} names: expected a row and a column for each")]
     Shape { names: usize, rows: usize },
-    #[error("{0:?} stands there twice")]
+    #[error("{0:?} is listed twice")]
     Twice(String),
-    #[error("{0:?} is no name of a region: {rule}", rule = base::region::NAME_RULE)]
+    #[error("{0:?} is not a valid region name: {rule}", rule = base::region::NAME_RULE)]
     Name(String),
-    #[error("{from} to {to}: {value} is no round trip: expected 0 to 60000 milliseconds")]
+    #[error("{from} to {to}: {value} is not a valid round trip: expected 0 to 60000 milliseconds")]
     Value { from: String, to: String, value: f64 },
     #[error("{from} to {to}: {one} ms one way round and {other} ms the other")]
     Differ { from: String, to: String, one: f64, other: f64 },
@@ -210,15 +210,15 @@ mod tests {
         }
         refuses("{", "not valid JSON");
         refuses(r#"{"names":["a"],"milliseconds":[]}"#, "0 rows for 1 names");
-        refuses(r#"{"names":["a","a"],"milliseconds":[[1,1],[1,1]]}"#, "\"a\" stands there twice");
+        refuses(r#"{"names":["a","a"],"milliseconds":[[1,1],[1,1]]}"#, "\"a\" is listed twice");
         refuses(r#"{"names":["east/us"],"milliseconds":[[1]]}"#, "no name of a region");
         refuses(
             r#"{"names":["East US","eastus"],"milliseconds":[[1,1],[1,1]]}"#,
-            "stands there twice",
+            "is listed twice",
         );
         refuses(
             r#"{"names":["a","b"],"milliseconds":[[1,-3],[1,1]]}"#,
-            "a to b: -3 is no round trip",
+            "a to b: -3 is not a valid round trip",
         );
         refuses(
             r#"{"names":["a","b"],"milliseconds":[[1,85],[850,1]]}"#,

@@ -51,7 +51,7 @@ pub(crate) struct Relay {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("{what} {name:?} stands there twice")]
+    #[error("{what} {name:?} is listed twice")]
     Twice { what: &'static str, name: String },
     #[error("{what} {name:?}: {rule}", rule = region::NAME_RULE)]
     Name { what: &'static str, name: String },

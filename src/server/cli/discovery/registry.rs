@@ -53,7 +53,7 @@ enum Trouble {
     Answer(#[from] Box<Status>),
     #[error("no answer in time")]
     Timeout(#[from] Elapsed),
-    #[error("the token is no text")]
+    #[error("the token is not valid text")]
     Token(#[from] InvalidMetadataValue),
     #[error("the watch was canceled: {0}")]
     Canceled(String),

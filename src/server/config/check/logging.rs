@@ -24,7 +24,7 @@ pub(crate) fn options(raw: &RawConfig) -> Result<Options, Error> {
     if names.len() > 1 && names.iter().any(|name| name == "default") {
         return Err(Error::DefaultAndOthers);
     }
-    let rotation = raw.bool("enable-log-rotation").then(|| rotation(raw, &names)).transpose()?;
+    let rotation = raw.settings().enable_log_rotation.then(|| rotation(raw, &names)).transpose()?;
     if names.len() > 1 && names.iter().any(|name| name == JOURNAL) {
         let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
         return Err(Error::JournalAndOthers(format!("[{}]", names.join(" "))));

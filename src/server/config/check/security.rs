@@ -104,7 +104,7 @@ pub(crate) fn source(
 
 fn years(raw: &RawConfig) -> Result<u32, Error> {
     let flag = "self-signed-cert-validity";
-    match u32::try_from(raw.count(flag)) {
+    match u32::try_from(raw.settings().self_signed_cert_validity) {
         // To etcd, a file without a value is the same as one with 0.
         Ok(0) if raw.file.is_some() => Ok(1),
         Ok(0) => Err(Error::NoValidity),

@@ -287,8 +287,10 @@ fn numbers_are_read_in_every_form_and_taken_for_texts() {
     quota("0100000000000");
     quota("\t8589934592.0");
     assert_eq!(config("snapshot-count: 1e4\n").settings.snapshot_count, 10_000);
-    let revisions = config("auto-compaction-mode: revision\nauto-compaction-retention: 1000\n");
-    assert_eq!(revisions.auto_compaction, Some(Retention::Revisions(1000)));
+    for form in ["1000000", "1e+06", "1_000_000", "1000000.0", "01000000"] {
+        let file = format!("auto-compaction-mode: revision\nauto-compaction-retention: {form}\n");
+        assert_eq!(config(&file).auto_compaction, Some(Retention::Revisions(1_000_000)), "{form}");
+    }
     // Taken as it is written, so that all members have the same name.
     let config = config("name: 007\ninitial-cluster: 007=http://localhost:2380\n");
     assert_eq!(config.name, "007");

@@ -1,5 +1,7 @@
 //! Each form of a flag, each refusal, and a check of the table itself.
 
+use std::time::Duration;
+
 use super::*;
 
 fn asked(arguments: &str, environment: &[(&str, &str)]) -> Result<Asked, Error> {
@@ -43,9 +45,9 @@ fn a_flag_is_read_in_each_of_gos_forms() {
     sets("--quota-backend-bytes -1", "quota-backend-bytes", "-1");
     sets("--name m1 --", "name", "m1");
     assert_eq!(raw("", &[]).text("name"), "default");
-    assert_eq!(raw("--snapshot-count 0x10", &[]).count("snapshot-count"), 16);
+    assert_eq!(raw("--snapshot-count 0x10", &[]).settings().snapshot_count, 16);
     let far = raw("--quota-backend-bytes -9223372036854775808", &[]);
-    assert_eq!(far.number("quota-backend-bytes"), i64::MIN);
+    assert_eq!(far.settings().quota_backend_bytes, i64::MIN);
     assert_eq!(raw("--cipher-suites a,b", &[]).words("cipher-suites"), ["a", "b"]);
     assert!(raw("", &[]).words("cipher-suites").is_empty());
 }
@@ -156,8 +158,8 @@ fn a_removed_flag_means_what_its_successor_means() {
          --experimental-corrupt-check-time=1m --corrupt-check-time=2m",
         &[("ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED", "true")],
     );
-    assert_eq!(raw.duration("watch-progress-notify-interval"), Duration::from_secs(5));
-    assert_eq!(raw.duration("corrupt-check-time"), Duration::from_secs(120), "its own name wins");
+    assert_eq!(raw.settings().watch_progress_notify_interval, Duration::from_secs(5));
+    assert_eq!(raw.settings().corrupt_check_time, Duration::from_secs(120), "its own name wins");
     let features = raw.features();
     assert!(features.initial_corrupt_check && features.compact_hash_check);
     let is_renamed = |warning: &&Warning| matches!(warning, Warning::Renamed { .. });

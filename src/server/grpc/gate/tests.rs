@@ -378,7 +378,7 @@ async fn a_huge_message_is_refused_and_its_connection_serves_on() {
     let url = format!("http://{}", listener.local_addr().unwrap());
     let shutdown = CancellationToken::new();
     let listener = crate::http::Listener::Tcp(listener);
-    let settings = crate::http::Connections::default();
+    let settings = crate::http::Connections::from(&Settings::default());
     let (fronts, places) = (edge.router.clone().into(), crate::http::Places::new(100));
     let serving = crate::http::serve(listener, fronts, settings, places, shutdown.clone());
     let serving = tokio::spawn(serving);

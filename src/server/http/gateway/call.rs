@@ -228,7 +228,7 @@ fn line(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Failure> {
 
 fn written(kind: &MessageDescriptor, message: Bytes) -> Result<Json, Failure> {
     let json = Json::of(kind, message);
-    json.ok_or_else(|| Failure::new(Code::Internal, "the answer is no such message"))
+    json.ok_or_else(|| Failure::new(Code::Internal, "the answer is malformed"))
 }
 
 fn to_json(of: &impl Serialize) -> Result<Vec<u8>, Failure> {

@@ -59,7 +59,7 @@ async fn start_with(fronts: Fronts, places: Places) -> Running {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = CancellationToken::new();
-    let settings = Connections::default();
+    let settings = Connections::from(&Settings::default());
     let serving = serve(Listener::Tcp(listener), fronts, settings, places, shutdown.clone());
     Running { address, shutdown, task: tokio::spawn(serving) }
 }
@@ -242,7 +242,8 @@ async fn a_unix_socket_is_served_too() {
     let listener = Listener::Unix(UnixListener::bind(path).unwrap());
     let shutdown = CancellationToken::new();
     let (fronts, places) = (router().into(), Places::new(100));
-    let serving = serve(listener, fronts, Connections::default(), places, shutdown.clone());
+    let serving =
+        serve(listener, fronts, Connections::from(&Settings::default()), places, shutdown.clone());
     let serving = tokio::spawn(serving);
     check_page(&get(UnixStream::connect(path).await.unwrap(), "/page").await);
     shutdown.cancel();
@@ -338,6 +339,14 @@ async fn headers_may_be_as_large_as_go_takes() {
     let mut request = Request::new(HealthCheckRequest::default());
     request.metadata_mut().insert("token", token.parse().unwrap());
     assert!(HealthClient::new(endpoint.connect().await.unwrap()).check(request).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_request_may_have_thousands_of_header_lines() {
+    let server = start(None).await;
+    let lines: String = (0..4000).map(|number| format!("X-{number}: y\r\n")).collect();
+    let path = format!("/page HTTP/1.1\r\n{lines}X:");
+    check_page(&get(TcpStream::connect(server.address).await.unwrap(), &path).await);
 }
 
 #[tokio::test]

@@ -67,7 +67,7 @@ pub(super) fn of(document: &Value, log: &Log) -> anyhow::Result<Vec<Pool>> {
             "{at}.name {name:?}: {}, not - at its start, at most {NAME_LENGTH_MAX}",
             region::NAME_RULE
         );
-        ensure!(pools.iter().all(|pool| pool.name != name), "{at}.name: {name} stands there twice");
+        ensure!(pools.iter().all(|pool| pool.name != name), "{at}.name: {name} is listed twice");
         let count = number_at(profile, &at, "count")?.ok_or_else(|| missing("count"))?;
         pools.push(Pool { name: name.to_owned(), count });
         for other in profile.keys().filter(|key| !["name", "count"].contains(&key.as_str())) {
@@ -116,7 +116,7 @@ mod tests {
         let many = "agentPoolProfiles[0].count: expected a whole number, found \"many\"";
         check(json!([{"name": "a", "count": "many"}]), many);
         let twice = json!([{"name": "a", "count": 1}, {"name": "a", "count": 1}]);
-        check(twice, "agentPoolProfiles[1].name: a stands there twice");
+        check(twice, "agentPoolProfiles[1].name: a is listed twice");
         check(json!([]), "agentPoolProfiles: 0 nodes, and there can be 1 to 5000");
         check(json!([{"name": "a", "count": u64::MAX}, {"name": "b", "count": 1}]), PROFILES);
     }
