@@ -17,7 +17,7 @@ const shapes = "../fixtures/certificates/"
 
 // TestShapes holds the recorded answers against what Go makes of the certificates now. ANSWER=1 records them anew.
 func TestShapes(t *testing.T) {
-	certificates := readShapes(t)
+	certificates := readShapes(t, "certificates.pem")
 	table, err := os.ReadFile(shapes + "shapes.txt")
 	if err != nil {
 		t.Fatal(err)
@@ -41,10 +41,10 @@ func TestShapes(t *testing.T) {
 	}
 }
 
-// readShapes gives the certificates in DER by their names, which stand above them.
-func readShapes(t *testing.T) map[string][]byte {
+// readShapes gives the certificates or keys of a file in DER by their names, which stand above them.
+func readShapes(t *testing.T, file string) map[string][]byte {
 	t.Helper()
-	text, err := os.ReadFile(shapes + "certificates.pem")
+	text, err := os.ReadFile(shapes + file)
 	if err != nil {
 		t.Fatal(err)
 	}
