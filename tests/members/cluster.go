@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -98,6 +99,12 @@ func (m *Member) Argument(flag string) string {
 		}
 	}
 	panic(flag)
+}
+
+// Set gives a flag this value from the next start on.
+func (m *Member) Set(flag, value string) {
+	isIt := func(argument string) bool { return strings.HasPrefix(argument, flag+"=") }
+	m.Arguments = append(slices.DeleteFunc(m.Arguments, isIt), flag+"="+value)
 }
 
 // Start starts a member that does not run, with a new log, and does not wait for it.

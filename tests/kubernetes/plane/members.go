@@ -33,9 +33,7 @@ type Members struct {
 	// Client is the certificate that an API server shows.
 	Client members.Pair
 
-	binary  string
-	home    string
-	served  members.Pair
+	cluster *members.Cluster
 	network *network
 
 	mutex sync.Mutex
@@ -43,104 +41,92 @@ type Members struct {
 }
 
 type member struct {
-	name                  string
-	clientPort, relayPort int
-	peerPort              int
-	generation            int
-	process               *members.Process
+	*members.Member
 	// What processes that have ended had taken of the CPU.
 	spent time.Duration
 }
 
+// The flag with the address of a member's relay, through which the others reach it.
+const relayFlag = "--initial-advertise-peer-urls"
+
 // StartMembers starts a cluster of this many, which keeps its files below a directory.
 func StartMembers(ctx context.Context, binary, home string, count int) (*Members, error) {
-	m := &Members{binary: binary, home: home}
+	cluster, err := members.Prepare(binary, home, "https", count)
+	if err != nil {
+		return nil, err
+	}
+	m := &Members{cluster: cluster}
 	m.network = newNetwork(m.caller)
-	var err error
-	if m.Authority, err = members.NewAuthority(filepath.Join(home, "etcd-certificates")); err != nil {
-		return nil, err
-	}
-	if m.served, err = m.Authority.Issue("member"); err != nil {
-		return nil, err
-	}
-	if m.Client, err = m.Authority.Issue("kube-apiserver-etcd-client"); err != nil {
-		return nil, err
-	}
-	for i := range count {
-		one := &member{name: fmt.Sprintf("m%d", i+1)}
-		if one.clientPort, err = freePort(); err != nil {
-			return nil, err
-		}
-		if one.peerPort, err = freePort(); err != nil {
-			return nil, err
-		}
-		if one.relayPort, err = m.network.relay(i, one.peerPort); err != nil {
-			return nil, err
-		}
-		m.list = append(m.list, one)
-	}
-	for i := range m.list {
-		if err := m.start(i, "new"); err != nil {
-			m.Stop()
-			return nil, err
-		}
-	}
-	if err := m.awaitAll(ctx); err != nil {
+	if err := m.found(ctx, home); err != nil {
 		m.Stop()
 		return nil, err
 	}
 	return m, nil
 }
 
-// Endpoints are where clients find the members.
-func (m *Members) Endpoints() []string {
-	endpoints := make([]string, len(m.list))
-	for i := range m.list {
-		endpoints[i] = m.endpoint(i)
+// found gives the members certificates and relays, and starts them.
+func (m *Members) found(ctx context.Context, home string) (err error) {
+	if m.Authority, err = members.NewAuthority(filepath.Join(home, "etcd-certificates")); err != nil {
+		return err
 	}
-	return endpoints
-}
-
-func (m *Members) endpoint(i int) string { return "https://" + loopback(m.list[i].clientPort) }
-
-func (m *Members) peerURL(i int) string { return "https://" + loopback(m.list[i].relayPort) }
-
-// Name is what a member is called.
-func (m *Members) Name(i int) string { return m.list[i].name }
-
-func (m *Members) start(i int, state string) error {
-	one := m.list[i]
-	var cluster []string
-	for i := range m.list {
-		cluster = append(cluster, m.list[i].name+"="+m.peerURL(i))
-	}
-	running, err := members.Program{
-		Path: m.binary,
-		Log:  m.log(i),
-		Arguments: append([]string{
-			"--name=" + one.name,
-			"--data-dir=" + filepath.Join(m.home, fmt.Sprintf("%s-%d", one.name, one.generation)),
-			"--listen-client-urls=" + m.endpoint(i), "--advertise-client-urls=" + m.endpoint(i),
-			"--listen-peer-urls=https://" + loopback(one.peerPort),
-			"--initial-advertise-peer-urls=" + m.peerURL(i),
-			"--initial-cluster=" + strings.Join(cluster, ","), "--initial-cluster-state=" + state,
-			"--snapshot-count=10000", "--feature-gates=InitialCorruptCheck=true",
-			"--watch-progress-notify-interval=5s",
-		}, m.Authority.MemberFlags(m.served)...),
-	}.Start()
+	served, err := m.Authority.Issue("member")
 	if err != nil {
 		return err
 	}
-	m.mutex.Lock()
-	defer m.mutex.Unlock()
-	if one.process != nil {
-		one.spent += one.process.CPU()
+	if m.Client, err = m.Authority.Issue("kube-apiserver-etcd-client"); err != nil {
+		return err
 	}
-	one.process = running
-	return nil
+	if m.cluster.TLS, err = m.Authority.ClientTLS(m.Client); err != nil {
+		return err
+	}
+	var founders []string
+	for i, one := range m.cluster.Members {
+		relay, err := m.network.relay(i, one.Peer.Number)
+		if err != nil {
+			return err
+		}
+		one.Set(relayFlag, "https://"+loopback(relay))
+		founders = append(founders, one.Name+"="+one.Argument(relayFlag))
+		m.list = append(m.list, &member{Member: one})
+	}
+	flags := append(m.Authority.MemberFlags(served), "--snapshot-count=10000",
+		"--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s")
+	for i, one := range m.list {
+		one.Set("--initial-cluster", strings.Join(founders, ","))
+		one.Arguments = append(one.Arguments, flags...)
+		if err := m.start(i, "new"); err != nil {
+			return err
+		}
+	}
+	return m.awaitAll(ctx)
 }
 
-func (m *Members) log(i int) string { return filepath.Join(m.home, m.list[i].name+".log") }
+// Endpoints are where clients find the members.
+func (m *Members) Endpoints() []string { return m.cluster.Endpoints() }
+
+func (m *Members) endpoint(i int) string { return m.list[i].URL() }
+
+func (m *Members) peerURL(i int) string { return m.list[i].Argument(relayFlag) }
+
+// Name is what a member is called.
+func (m *Members) Name(i int) string { return m.list[i].Name }
+
+// start keeps the member's log, in which Failed looks for panics of all its processes.
+func (m *Members) start(i int, state string) error {
+	one := m.list[i]
+	one.Set("--initial-cluster-state", state)
+	m.mutex.Lock()
+	defer m.mutex.Unlock()
+	running, err := one.Program.Start()
+	if err != nil {
+		return err
+	}
+	if one.Process != nil {
+		one.spent += one.Process.CPU()
+	}
+	one.Process = running
+	return nil
+}
 
 // caller finds which member a connection comes from.
 func (m *Members) caller(connection net.Conn) int {
@@ -151,7 +137,7 @@ func (m *Members) caller(connection net.Conn) int {
 	m.mutex.Lock()
 	defer m.mutex.Unlock()
 	for i, one := range m.list {
-		if one.process != nil && holds(one.process.Command.Process.Pid, inode) {
+		if one.Process != nil && holds(one.Process.Command.Process.Pid, inode) {
 			return i
 		}
 	}
@@ -162,12 +148,8 @@ func (m *Members) caller(connection net.Conn) int {
 func (m *Members) Connect() (*clientv3.Client, error) { return m.connect(m.Endpoints()...) }
 
 func (m *Members) connect(endpoints ...string) (*clientv3.Client, error) {
-	shown, err := m.Authority.ClientTLS(m.Client)
-	if err != nil {
-		return nil, err
-	}
 	return clientv3.New(clientv3.Config{
-		Endpoints: endpoints, TLS: shown, Logger: zap.NewNop(),
+		Endpoints: endpoints, TLS: m.cluster.TLS, Logger: zap.NewNop(),
 		DialKeepAliveTime: 5 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
 	})
 }
@@ -193,7 +175,7 @@ func (m *Members) await(ctx context.Context, i int) error {
 		defer cancel()
 		_, err := client.Get(ctx, "none")
 		if err != nil {
-			return fmt.Errorf("%s does not answer: %w; see %s", m.list[i].name, err, m.log(i))
+			return fmt.Errorf("%s does not answer: %w; see %s", m.list[i].Name, err, m.list[i].Log)
 		}
 		return nil
 	})
@@ -220,18 +202,9 @@ func until(ctx context.Context, patience time.Duration, try func() error) error 
 
 // Leader finds the leader.
 func (m *Members) Leader(ctx context.Context) (int, error) {
-	found := nobody
-	err := until(ctx, readyPatience, func() error {
-		for i := range m.list {
-			status, err := m.status(ctx, i)
-			if err == nil && status.Leader == status.Header.MemberId {
-				found = i
-				return nil
-			}
-		}
-		return errors.New("no member says that it leads")
-	})
-	return found, err
+	ctx, cancel := context.WithTimeout(ctx, readyPatience)
+	defer cancel()
+	return m.cluster.Leader(ctx)
 }
 
 func (m *Members) status(ctx context.Context, i int) (*clientv3.StatusResponse, error) {
@@ -246,7 +219,7 @@ func (m *Members) status(ctx context.Context, i int) (*clientv3.StatusResponse, 
 }
 
 // Kill ends a member without warning.
-func (m *Members) Kill(i int) { m.list[i].process.Kill() }
+func (m *Members) Kill(i int) { m.list[i].Process.Kill() }
 
 // Restart starts a member that was killed.
 func (m *Members) Restart(ctx context.Context, i int) error {
@@ -257,11 +230,11 @@ func (m *Members) Restart(ctx context.Context, i int) error {
 }
 
 // Pause stops a member, whose connections stay open.
-func (m *Members) Pause(i int) { m.list[i].process.Send(syscall.SIGSTOP) }
+func (m *Members) Pause(i int) { m.list[i].Process.Send(syscall.SIGSTOP) }
 
 // Resume lets a paused member go on.
 func (m *Members) Resume(ctx context.Context, i int) error {
-	m.list[i].process.Send(syscall.SIGCONT)
+	m.list[i].Process.Send(syscall.SIGCONT)
 	return m.await(ctx, i)
 }
 
@@ -331,7 +304,9 @@ func (m *Members) Add(ctx context.Context, i int) error {
 	if err != nil {
 		return fmt.Errorf("adding a learner: %w", err)
 	}
-	m.list[i].generation++
+	if err := os.RemoveAll(m.list[i].Argument("--data-dir")); err != nil {
+		return err
+	}
 	if err := m.start(i, "existing"); err != nil {
 		return err
 	}
@@ -353,13 +328,11 @@ func (m *Members) Add(ctx context.Context, i int) error {
 
 // Stop ends all members.
 func (m *Members) Stop() {
-	var all sync.WaitGroup
-	for _, one := range m.list {
-		if one.process != nil {
-			all.Go(one.process.Stop)
-		}
-	}
-	all.Wait()
+	m.mutex.Lock()
+	// Relays look at the processes of this list, which are about to go.
+	m.list = nil
+	m.mutex.Unlock()
+	m.cluster.Stop()
 	m.network.close()
 }
 
@@ -367,10 +340,10 @@ func (m *Members) Stop() {
 func (m *Members) Failed() []string {
 	var failed []string
 	for i, one := range m.list {
-		if !one.process.Running() {
-			failed = append(failed, one.name+" has ended")
+		if !one.Process.Running() {
+			failed = append(failed, one.Name+" has ended")
 		}
-		failed = append(failed, panics(one.name, m.log(i))...)
+		failed = append(failed, panics(one.Name, m.list[i].Log)...)
 	}
 	return failed
 }
