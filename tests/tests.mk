@@ -129,8 +129,9 @@ jepsen-probe: jepsen-build ## which faults this machine can do, and why not the 
 jepsen-smoke: jepsen-build ## eleven short runs, and every broken server is found (root; SEED=, SAMPLE=1)
 	$(JEPSEN) smoke $(if $(SEED),--seed $(SEED)) $(if $(SAMPLE),--sample)
 
-jepsen-matrix: jepsen-build ## the cells of the matrix that have no result yet (root; CELLS= for some, NEMESES=kill,pause)
-	ETCD=$${ETCD:-$(PEERS)/etcd} $(JEPSEN) matrix $(if $(CELLS),--cells $(CELLS)) $(if $(NEMESES),--nemeses $(NEMESES))
+jepsen-matrix: jepsen-build ## the cells of the matrix that have no result yet (root; CELLS= for some, NEMESES=kill,pause, JOBS=3)
+	ETCD=$${ETCD:-$(PEERS)/etcd} $(JEPSEN) matrix $(if $(CELLS),--cells $(CELLS)) $(if $(NEMESES),--nemeses $(NEMESES)) \
+		$(if $(JOBS),--jobs $(JOBS))
 
 jepsen-soak: jepsen-build ## everything at once, for hours (root; HOURS=1)
 	$(JEPSEN) soak --hours $(or $(HOURS),1)

@@ -14,6 +14,7 @@ use nix::{
 };
 use serde::Deserialize;
 use tempfile::TempDir;
+use testkit::members::server_under_test;
 use tokio::process::{Child, Command};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
@@ -48,12 +49,6 @@ pub(crate) struct Running {
     child: Child,
 }
 
-/// The binary that `ORRERY_BIN` names, or else the one that cargo built.
-fn orrery() -> PathBuf {
-    let named = std::env::var_os("ORRERY_BIN");
-    named.map_or_else(testkit::orrery, PathBuf::from)
-}
-
 impl Cluster {
     /// Ports are the system's, so clusters can stand beside each other.
     pub(crate) async fn up(arguments: &[&str]) -> anyhow::Result<Cluster> {
@@ -77,7 +72,7 @@ impl Cluster {
         println!("  {what}");
         let said = self.path("said");
         let log = File::options().create(true).append(true).open(&said)?;
-        let mut command = Command::new(orrery());
+        let mut command = Command::new(server_under_test());
         command.current_dir(self.dir.path()).args(arguments).stdin(Stdio::null());
         let child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
         Ok(Running { what, said, child })
@@ -135,7 +130,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let mut command = std::process::Command::new(orrery());
+        let mut command = std::process::Command::new(server_under_test());
         let down = command.current_dir(self.dir.path()).arg("down").stdin(Stdio::null());
         // What is left of one that never came up.
         let _ = down.stdout(Stdio::null()).stderr(Stdio::null()).status();

@@ -170,10 +170,10 @@ async fn measure(rows: &[Row], extent: &Extent, results: &Results) -> anyhow::Re
             true => println!("{}", row.name()),
             false => println!("{}, about {} minutes", row.name(), row.minutes()),
         }
-        let machine = results::machine();
+        let (machine, commit) = (results::machine(), testkit::tool::commit());
         match row.measure(extent).await {
             Ok(measured) => {
-                let measured = measured.on(machine);
+                let measured = measured.on(machine, commit);
                 measured.print();
                 if !extent.is_quick {
                     results.keep(row, &measured)?;

@@ -42,16 +42,19 @@ pub(crate) struct Measured {
     /// As it was before.
     #[serde(default)]
     machine: String,
+    /// The commit that was measured; empty where that was not noted.
+    #[serde(default)]
+    commit: String,
     pub(crate) lines: Vec<Line>,
 }
 
 impl Measured {
     pub(crate) fn new(lines: Vec<Line>) -> Measured {
-        Measured { machine: String::new(), lines }
+        Measured { machine: String::new(), commit: String::new(), lines }
     }
 
-    pub(crate) fn on(self, machine: String) -> Measured {
-        Measured { machine, ..self }
+    pub(crate) fn on(self, machine: String, commit: String) -> Measured {
+        Measured { machine, commit, ..self }
     }
 
     pub(crate) fn print(&self) {
@@ -146,13 +149,17 @@ fn headlines(results: &[(Row, Measured)]) -> String {
 }
 
 fn table(results: &[(Row, Measured)]) -> String {
-    let mut text =
-        String::from("| | target | measured | | etcd |\n| --- | --- | --- | --- | --- |\n");
-    for line in results.iter().flat_map(|(_, measured)| &measured.lines) {
+    let mut text = String::from(
+        "| | target | measured | | etcd | commit |\n| --- | --- | --- | --- | --- | --- |\n",
+    );
+    let lines = results.iter().flat_map(|(_, it)| it.lines.iter().map(|line| (line, &it.commit)));
+    for (line, commit) in lines {
         let Line { objective, target, measured, is_met, etcd } = line;
         let verdict = if *is_met { "met" } else { "**missed**" };
         let etcd = etcd.as_deref().unwrap_or_default();
-        text.push_str(&format!("| {objective} | {target} | {measured} | {verdict} | {etcd} |\n"));
+        text.push_str(&format!(
+            "| {objective} | {target} | {measured} | {verdict} | {etcd} | {commit} |\n"
+        ));
     }
     text
 }

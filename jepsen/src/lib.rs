@@ -17,6 +17,5 @@ pub mod run;
 pub mod server;
 pub mod smoke;
 pub mod suite;
-pub mod tool;
 pub mod workload;
 pub mod world;

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    num::NonZero,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -57,6 +58,9 @@ enum Command {
         /// How many of them to run now, at most.
         #[arg(long)]
         cells: Option<usize>,
+        /// How many run at the same time.
+        #[arg(long, default_value = "1")]
+        jobs: NonZero<usize>,
         /// Only those whose nemesis has a name that begins so.
         #[arg(long, value_delimiter = ',')]
         nemeses: Vec<String>,
@@ -148,10 +152,10 @@ fn carry_out(arguments: Arguments) -> Result<ExitCode> {
             let extent = if *sample { Extent::Sample } else { Extent::Whole };
             return suite::smoke(&places(runs), extent, seed, &say);
         }
-        Command::Matrix { cells, nemeses, runs, results, summary } => {
+        Command::Matrix { cells, jobs, nemeses, runs, results, summary } => {
             let (results, summary) = (results.clone(), summary.clone());
             let places = Places { results, summary, ..places(runs) };
-            return suite::matrix(&places, nemeses, *cells, &say);
+            return suite::matrix(&places, nemeses, *cells, *jobs, &say);
         }
         Command::Soak { hours, runs } => return suite::soak(&places(runs), *hours, &say),
         Command::Probe | Command::Run(_) => {}
@@ -202,7 +206,7 @@ fn run_one(arguments: &RunArguments, workplace: &Path) -> Result<ExitCode> {
         without_syncing: arguments.without_syncing,
         clock_shim: shim(),
         secure: arguments.secure,
-        began_at: orrery_jepsen::tool::run("date", &["--iso-8601=seconds"])?.trim().to_owned(),
+        began_at: testkit::tool::run("date", &["--iso-8601=seconds"])?.trim().to_owned(),
     };
     say(&format!("{} under {}, seed {seed}", plan.workload.name(), plan.nemesis.name()));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -218,7 +222,7 @@ fn run_one(arguments: &RunArguments, workplace: &Path) -> Result<ExitCode> {
         others: (0..arguments.members).map(log).collect(),
     };
     fs::write(arguments.out.join("report.html"), report::html(&history, &checked, &links))?;
-    let cell = Cell::from(&history, &checked, &commit());
+    let cell = Cell::from(&history, &checked, &testkit::tool::commit());
     fs::write(arguments.out.join("cell.json"), serde_json::to_string_pretty(&cell)?)?;
     for fault in &history.faults {
         let recovered = fault.recovered.map(|at| Duration::from_nanos(at - fault.ended));
@@ -232,12 +236,6 @@ fn run_one(arguments: &RunArguments, workplace: &Path) -> Result<ExitCode> {
     say(&format!("{} steps, {} calls", history.steps.len(), history.calls.len()));
     say(&format!("{:?}", history.ending));
     Ok(tell(&checked))
-}
-
-/// The commit that is tested, as git names it.
-fn commit() -> String {
-    let named = orrery_jepsen::tool::run("git", &["rev-parse", "--short", "HEAD"]);
-    named.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
 }
 
 /// Copies what members logged.

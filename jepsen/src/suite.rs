@@ -2,8 +2,11 @@
 
 use std::{
     fs::{self, File},
+    num::NonZero,
     path::{Path, PathBuf},
     process::{Command, ExitCode},
+    sync::{Mutex, PoisonError},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -113,35 +116,46 @@ fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bo
     Ok(false)
 }
 
-/// Runs the cells that have no result yet, one after the other; each result is kept at once.
+/// Runs the cells that have no result yet, `jobs` at a time; each result is kept at once.
 ///
 /// # Errors The harness can't do what it wants.
 pub fn matrix(
     places: &Places,
     nemeses: &[String],
     limit: Option<usize>,
-    say: &dyn Fn(&str),
+    jobs: NonZero<usize>,
+    say: &(dyn Fn(&str) + Sync),
 ) -> Result<ExitCode> {
     fs::create_dir_all(&places.results)?;
     let mut left = matrix::left(&places.results)?;
     let is_wanted = |name: &str| nemeses.iter().any(|begin| name.starts_with(begin));
     left.retain(|plan| nemeses.is_empty() || is_wanted(&plan.nemesis.name()));
     say(&format!("{} of {} cells left", left.len(), matrix::cells().len()));
-    let mut worst = 0;
-    for plan in left.iter().take(limit.unwrap_or(usize::MAX)) {
-        // Other harnesses may have their turn between two cells.
-        let _machine = isolate::machine()?;
-        let (code, out) = run(plan, &places.runs, &[])?;
-        tell(plan, code, &out, say);
-        worst = worst.max(code.unwrap_or(3));
-        if code == Some(3) || code.is_none() {
-            continue;
+    left.truncate(limit.unwrap_or(usize::MAX));
+    let _machine = isolate::machine()?;
+    let left = Mutex::new(left.into_iter());
+    let lock = || left.lock().unwrap_or_else(PoisonError::into_inner);
+    let work = || -> Result<i32> {
+        let mut worst = 0;
+        for plan in std::iter::from_fn(|| lock().next()) {
+            let (code, out) = run(&plan, &places.runs, &[])?;
+            let _one_writes = lock();
+            tell(&plan, code, &out, say);
+            worst = worst.max(code.unwrap_or(3));
+            if code == Some(3) || code.is_none() {
+                continue;
+            }
+            let cell = fs::read_to_string(out.join("cell.json")).context("cell.json")?;
+            serde_json::from_str::<Cell>(&cell)?.write(&places.results)?;
+            matrix::summarize(&places.results, &places.summary)?;
         }
-        let cell = fs::read_to_string(out.join("cell.json")).context("cell.json")?;
-        serde_json::from_str::<Cell>(&cell)?.write(&places.results)?;
-        matrix::summarize(&places.results, &places.summary)?;
-    }
-    Ok(ExitCode::from(u8::try_from(worst).unwrap_or(3)))
+        Ok(worst)
+    };
+    let codes = thread::scope(|scope| {
+        let workers: Vec<_> = (0..jobs.get()).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().map(|worker| worker.join().unwrap_or(Ok(3))).collect::<Result<Vec<_>>>()
+    })?;
+    Ok(ExitCode::from(u8::try_from(codes.into_iter().max().unwrap_or(0)).unwrap_or(3)))
 }
 
 /// Breaks everything at once, segment after segment, for some hours. The number of the next segment

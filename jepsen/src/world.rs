@@ -2,7 +2,6 @@
 //! it.
 
 pub mod busy;
-pub mod disk;
 pub mod isolate;
 pub mod network;
 pub mod packets;
@@ -12,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-pub use disk::Disk;
 pub use network::{Network, Side, Weather};
+pub use testkit::disk::Disk;
 
 /// Hosts for members, without anything that runs on them.
 #[derive(Debug)]
@@ -31,7 +30,7 @@ impl World {
     pub fn make(directory: &Path, hosts: usize) -> Result<World> {
         let network = Network::make(hosts)?;
         let disks: Result<Vec<Disk>> =
-            (0..hosts).map(|host| Disk::make(directory, &format!("disk{host}"))).collect();
+            (0..hosts).map(|host| Disk::make(directory, &format!("disk{host}"), 1)).collect();
         Ok(World { directory: directory.to_owned(), network, disks: disks? })
     }
 }

@@ -1,13 +1,16 @@
 //! What tests and benchmarks of real processes share: members of ours or of etcd, load on them,
 //! plain HTTP to them, and the machine that all of it runs on.
 
-pub mod crash_image;
+pub mod directory;
+pub mod disk;
 pub mod http;
 pub mod machine;
 pub mod members;
 pub mod peers;
+pub mod port;
 pub mod rolling_restart;
 pub mod steady_load;
+pub mod tool;
 
 use std::path::{Path, PathBuf};
 

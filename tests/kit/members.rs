@@ -14,7 +14,9 @@ use nix::{
     unistd::Pid,
 };
 use tempfile::TempDir;
-use tokio::{net::TcpSocket, time::sleep};
+use tokio::time::sleep;
+
+use crate::port::Port;
 
 /// What a server logs when it is ready for clients; etcd's tests wait for it, too.
 const READY: &str = "ready to serve client requests";
@@ -34,6 +36,8 @@ pub struct Setup {
     /// Flags of each member alone, where there are any.
     pub own_flags: Vec<Vec<String>>,
     pub environment: Vec<(String, String)>,
+    /// How many files each member may have open, if fewer than the test may.
+    pub open_files: Option<u32>,
     /// One for each member. Members do not share it, and it need not exist.
     pub data_dirs: Vec<PathBuf>,
     /// What clients connect with, if the members require certificates.
@@ -48,7 +52,16 @@ impl Setup {
         let data_dirs = (0..size).map(|at| home.path().join(format!("m{at}.data"))).collect();
         let (flags, own_flags, environment) = (Vec::new(), Vec::new(), Vec::new());
         let binary = server_under_test();
-        Setup { binary, flags, own_flags, environment, data_dirs, tls: None, home }
+        Setup {
+            binary,
+            flags,
+            own_flags,
+            environment,
+            open_files: None,
+            data_dirs,
+            tls: None,
+            home,
+        }
     }
 
     /// The same, with certificates that members require from clients and from each other.
@@ -89,6 +102,13 @@ impl Setup {
         cluster
     }
 
+    fn command(&self) -> Command {
+        let Some(files) = self.open_files else { return Command::new(&self.binary) };
+        let mut command = Command::new("prlimit");
+        command.arg(format!("--nofile={files}:{files}")).arg(&self.binary);
+        command
+    }
+
     fn member(&self, at: usize) -> Member {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         Member {
@@ -108,30 +128,6 @@ impl Setup {
 pub fn server_under_test() -> PathBuf {
     let named = std::env::var_os("ORRERY_BIN");
     named.map_or_else(crate::orrery, PathBuf::from)
-}
-
-/// A port of this machine that no other program is given while this lives.
-///
-/// The socket is bound and never listens, so the server, which allows the reuse of addresses as
-/// every server does, can listen there, and while it is down nothing answers. A port that was only
-/// looked up and closed would sooner or later be given to some client while its member is down.
-struct Port {
-    scheme: &'static str,
-    address: SocketAddr,
-    _reservation: TcpSocket,
-}
-
-impl Port {
-    fn reserve(scheme: &'static str) -> Port {
-        let socket = TcpSocket::new_v4().unwrap();
-        socket.set_reuseaddr(true).unwrap();
-        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
-        Port { scheme, address: socket.local_addr().unwrap(), _reservation: socket }
-    }
-
-    fn url(&self) -> String {
-        format!("{}://{}", self.scheme, self.address)
-    }
 }
 
 struct Member {
@@ -215,6 +211,12 @@ impl Cluster {
     pub fn move_peers(&mut self, at: usize) {
         assert!(self.members[at].process.is_none(), "member {at} runs");
         self.members[at].peer_port = self.setup.member(at).peer_port;
+    }
+
+    /// Has two members that do not run listen for their peers at each other's port from now on.
+    pub fn swap_peers(&mut self, pair: [usize; 2]) {
+        let [one, other] = self.members.get_disjoint_mut(pair).unwrap();
+        std::mem::swap(&mut one.peer_port, &mut other.peer_port);
     }
 
     /// Makes ports and a directory, which is not there yet, for another process that takes itself
@@ -356,7 +358,9 @@ impl Cluster {
         assert!(member.process.is_none(), "member {at} runs already");
         let log = File::options().create(true).append(true).open(&member.log).unwrap();
         member.log_read = log.metadata().unwrap().len().try_into().unwrap();
-        let process = Command::new(&self.setup.binary)
+        let process = self
+            .setup
+            .command()
             .args(arguments)
             .args(&self.setup.flags)
             .args(self.setup.own_flags.get(at).into_iter().flatten())

@@ -4,10 +4,11 @@
 //! prove themselves. `ORRERY_FAULT_ROUNDS` says how often each fault is repeated.
 
 mod big_restart;
+mod catch_up;
 mod check;
 mod corruption;
+mod crowd;
 mod discovery;
-mod disk;
 mod force_new_cluster;
 mod fragments;
 mod kills;

@@ -21,7 +21,7 @@ use server::{
     storage::{Place, Rows, Scope, Storage, tables::Table},
 };
 use tempfile::TempDir;
-use testkit::crash_image::take_image;
+use testkit::directory::take_image;
 
 use super::commands;
 

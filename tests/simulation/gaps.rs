@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
-use base::proto::command::command::Operation;
-use futures::future::join_all;
+use base::proto::{command::command::Operation, etcdserverpb::RangeRequest};
+use futures::future::{join, join_all};
+use server::node::Freshness;
 use tokio::time::sleep;
 
 use super::{
     clients::put,
     history::{Fate, History},
-    machine::{Broken, Death, MEMBERS, VOTERS},
+    machine::{Broken, Death, ELECTION, MEMBERS, VOTERS},
     nemesis::Fault,
     world::World,
 };
@@ -106,4 +107,32 @@ fn a_leader_that_is_killed_is_succeeded_without_a_timeout() {
     let kill =
         |leader| Fault::Die { members: vec![leader], death: Death::Kill, down_ms: 2 * AFTER_MS };
     check("kill", 6, kill);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_costs_no_request_and_strong_reads_wait_no_longer_than_writes() {
+    for seed in 1..=2 {
+        let Scene { mut world, leader } = Scene::new(seed);
+        let others = [(leader + 1) % MEMBERS, (leader + 2) % MEMBERS];
+        world.block(others.map(|other| [(leader, other), (other, leader)]).as_flattened(), true);
+        let shared = world.shared();
+        let waits = world.carry_out(async move {
+            let (shared, begun) = (&shared, shared.history.ms());
+            let write = |member| async move {
+                shared.write(member, Operation::Put(put("a", "y".to_owned(), 0))).await.unwrap();
+                shared.history.ms() - begun
+            };
+            let read = |member| async move {
+                let key = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+                shared.read(member, key, Freshness::Linearizable).await.unwrap();
+                shared.history.ms() - begun
+            };
+            join_all(others.map(|member| join(write(member), read(member)))).await
+        });
+        for (write_ms, read_ms) in waits {
+            assert!(read_ms <= write_ms, "seed {seed}: read {read_ms} ms, write {write_ms} ms");
+            // By then the election timeout would only have begun an election.
+            assert!(Duration::from_millis(write_ms) < ELECTION, "seed {seed}: {write_ms} ms");
+        }
+    }
 }

@@ -3,12 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    path::Path,
     sync::Arc,
 };
 
 use base::{
-    log::{FaultyFiles, File, Files, Log},
+    log::{FaultyFiles, Log},
     network::{Address, Listener, Network, Stream},
     proto::peer,
     types::LogId,
@@ -46,71 +45,6 @@ pub(crate) fn without_vote(files: &FaultyFiles, seed: u64) -> FaultyFiles {
     block_on(writer.run());
     block_on(old_writer.run());
     disk
-}
-
-/// Files that say that they are synced, and are not.
-pub(crate) struct NoSync(pub Arc<dyn Files>);
-
-struct NoSyncFile(Arc<dyn File>);
-
-impl Files for NoSync {
-    fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.0.create_dir(dir)
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.list(dir)
-    }
-
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(NoSyncFile(self.0.open(path)?)))
-    }
-
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(NoSyncFile(self.0.create(path)?)))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.remove(path)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.0.sync_dir(dir)
-    }
-
-    fn random(&self) -> u64 {
-        self.0.random()
-    }
-}
-
-impl File for NoSyncFile {
-    fn size(&self) -> io::Result<u64> {
-        self.0.size()
-    }
-
-    fn allocate(&self, size: u64) -> io::Result<()> {
-        self.0.allocate(size)
-    }
-
-    fn truncate(&self, size: u64) -> io::Result<()> {
-        self.0.truncate(size)
-    }
-
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_at(buffer, offset)
-    }
-
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_at(bytes, offset)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// A network that tells members what they would like to hear.

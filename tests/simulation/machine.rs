@@ -25,7 +25,7 @@ use tempfile::TempDir;
 use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio_util::sync::CancellationToken;
 
-use testkit::crash_image::take_image;
+use testkit::directory::take_image;
 
 use super::{
     door::{self, Door},
@@ -216,7 +216,7 @@ impl Machine {
             ..Member::default()
         });
         let files: Arc<dyn Files> = match self.broken {
-            Broken::NoSync => Arc::new(super::lies::NoSync(Arc::new(self.files.clone()))),
+            Broken::NoSync => Arc::new(log::UnsyncedFiles(self.files.clone())),
             _ => Arc::new(self.files.clone()),
         };
         let network: Arc<dyn base::network::Network> = match self.broken {

@@ -157,6 +157,6 @@ fn list(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let _ = fs::remove_dir_all(to);
-    crate::tool::run("cp", &["-a", &from.display().to_string(), &to.display().to_string()])
+    testkit::tool::run("cp", &["-a", &from.display().to_string(), &to.display().to_string()])
         .map(drop)
 }

@@ -63,6 +63,9 @@ impl Workplace {
     /// # Errors A file or directory can't be made.
     pub fn make() -> Result<Workplace> {
         fs::create_dir_all(HOME).with_context(|| HOME.to_owned())?;
+        // One at a time: a directory that is not locked yet would pass for abandoned.
+        let home = File::open(HOME)?;
+        home.lock()?;
         for entry in fs::read_dir(HOME)?.flatten() {
             let is_abandoned =
                 File::open(entry.path().join("lock")).is_ok_and(|lock| lock.try_lock().is_ok());

@@ -8,10 +8,8 @@ use std::{collections::BTreeSet, fmt::Write, net::Ipv4Addr};
 
 use anyhow::{Context, Result};
 
-use crate::{
-    history::MemberIndex,
-    tool::{fed, run},
-};
+use crate::history::MemberIndex;
+use testkit::tool::{fed, run};
 
 /// What sends or receives: a member, or all clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{World, packets::Packets};
-use crate::tool::run;
+use testkit::tool::run;
 
 /// One ability, and why it is not there.
 #[derive(Debug)]

@@ -47,9 +47,9 @@ fn open(path: &Path) -> Storage {
     Storage::open(Place::Directory(path)).unwrap()
 }
 
-fn crash_image(of: &Path) -> TempDir {
+fn directory(of: &Path) -> TempDir {
     let image = TempDir::new().unwrap();
-    testkit::crash_image::take_image(of, image.path());
+    testkit::directory::take_image(of, image.path());
     image
 }
 
@@ -119,23 +119,23 @@ fn a_crash_loses_only_what_was_not_flushed() {
     fill(&storage, 2, 10, "lost");
     assert_eq!(storage.durable(), position(1).applied);
 
-    let image = crash_image(place.path());
+    let image = directory(place.path());
     let reopened = open(image.path());
     assert_eq!(reopened.snapshot().position().unwrap(), position(1));
     assert_eq!(reopened.durable(), position(1).applied);
     assert!(rows(&reopened).iter().all(|(_, value)| value == "flushed"));
 
     storage.flush().unwrap();
-    let image = crash_image(place.path());
+    let image = directory(place.path());
     assert_eq!(open(image.path()).snapshot().position().unwrap(), position(2));
 }
 
 /// A copy as made while the store is being written: all files that existed when copying began, and
 /// RocksDB's list of files from when it ended.
 fn slow_copy(of: &Path, meanwhile: impl FnOnce()) -> TempDir {
-    let copied = crash_image(of);
+    let copied = directory(of);
     meanwhile();
-    let end = crash_image(of);
+    let end = directory(of);
     let list_of_files = |file: &fs::DirEntry| {
         file.file_name().to_str().is_some_and(|name| name.starts_with("MANIFEST-"))
     };
@@ -163,7 +163,7 @@ fn a_copy_that_lacks_files_opens_as_it_was_when_it_had_all() {
         }
         storage.reclaim().unwrap();
     });
-    let before = crash_image(copy.path());
+    let before = directory(copy.path());
     let ordinary = Storage::open(Place::Directory(copy.path())).err().unwrap();
     assert!(matches!(ordinary, Error::Files { .. }), "{ordinary}");
 
@@ -222,7 +222,7 @@ fn an_import_replaces_everything_and_readers_of_the_old_state_go_on() {
 
     fill(&to, 8, 1, "written after");
     to.flush().unwrap();
-    let image = crash_image(place.path());
+    let image = directory(place.path());
     assert_eq!(open(image.path()).snapshot().position().unwrap(), position(8));
 }
 
@@ -238,13 +238,13 @@ fn a_crash_at_any_step_of_an_import_leaves_the_old_state_or_the_new_one() {
 
     let mut images = Vec::new();
     let mut import = to.begin_import().unwrap();
-    images.push(("begun", crash_image(place.path())));
+    images.push(("begun", directory(place.path())));
     for chunk in from.snapshot().export() {
         import.chunk(chunk.unwrap()).unwrap();
-        images.push(("chunk", crash_image(place.path())));
+        images.push(("chunk", directory(place.path())));
     }
     import
-        .finish_observed(&position(7), &mut |step| images.push((step, crash_image(place.path()))))
+        .finish_observed(&position(7), &mut |step| images.push((step, directory(place.path()))))
         .unwrap();
 
     let mut renamed = false;

@@ -1,8 +1,9 @@
 //! The data of one member of three, made a cluster of its own.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use testkit::{
+    directory::copy,
     machine,
     members::{Cluster, client},
 };
@@ -20,18 +21,6 @@ async fn seen(endpoint: &str) -> (u64, u64, Vec<u64>, i64) {
     (header.cluster_id(), header.member_id(), ids, count)
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &target),
-            false => drop(fs::copy(entry.path(), target).unwrap()),
-        }
-    }
-}
-
 #[tokio::test]
 async fn a_member_goes_on_alone_with_its_data_and_its_id_as_often_as_it_is_told_to() {
     let _turn = machine::exclusive();
@@ -46,12 +35,12 @@ async fn a_member_goes_on_alone_with_its_data_and_its_id_as_often_as_it_is_told_
     cluster.kill(&[0, 1, 2]);
     let original = cluster.data_dir(at).to_owned();
     let aside = original.with_extension("aside");
-    copy(&original, &aside);
+    copy(&original, &aside).unwrap();
 
     let alone = |count| (cluster_id, member_id, vec![member_id], count);
     // Started from a copy, started with the flag again, and without it: always the same cluster.
     fs::remove_dir_all(&original).unwrap();
-    copy(&aside, &original);
+    copy(&aside, &original).unwrap();
     for (flags, before) in [(vec![FORCE], 100), (vec![FORCE], 101), (vec![], 102)] {
         cluster.set_flags(&flags);
         cluster.restart(&[at]).await.unwrap();

@@ -1,15 +1,11 @@
 //! Members that come back at other addresses than the membership list has, and a copy of one.
 
-use std::{
-    fs,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use etcd_client::GetOptions;
 use tokio::time::sleep;
 
-use testkit::members::Cluster;
+use testkit::{directory::copy, members::Cluster, port::Port};
 
 /// What must come true in the end has so long.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -18,16 +14,20 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Waits until the membership list of a member has that one at its present address.
 async fn until_listed(cluster: &Cluster, through: usize, at: usize) {
+    until_listed_at(cluster, through, at, &[cluster.peer_url(at)]).await;
+}
+
+async fn until_listed_at(cluster: &Cluster, through: usize, at: usize, urls: &[String]) {
     let begin = Instant::now();
     loop {
         let members = cluster.client(through).await.member_list().await;
         let members = members.map(|list| list.members().to_vec()).unwrap_or_default();
-        let (name, url) = (format!("m{at}"), cluster.peer_url(at));
+        let name = format!("m{at}");
         let row = members.iter().find(|member| member.name() == name);
-        if row.is_some_and(|member| member.peer_urls() == [url.clone()]) {
+        if row.is_some_and(|member| member.peer_urls() == urls) {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "m{at} is not listed at {url}: {members:?}");
+        assert!(begin.elapsed() < PATIENCE, "m{at} is not listed at {urls:?}: {members:?}");
         sleep(PAUSE).await;
     }
 }
@@ -89,15 +89,36 @@ async fn members_that_have_all_moved_find_each_other() {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &target),
-            false => drop(fs::copy(entry.path(), target).unwrap()),
+#[tokio::test]
+async fn members_that_have_taken_each_others_addresses_are_listed_there() {
+    let mut cluster = Cluster::start(3).await;
+    let all = cluster.indices();
+    // Two of them, and then all three in a ring.
+    for swaps in [&[[0, 1]][..], &[[0, 1], [1, 2]]] {
+        for at in &all {
+            cluster.stop(*at).await;
+        }
+        swaps.iter().for_each(|pair| cluster.swap_peers(*pair));
+        cluster.restart(&all).await.unwrap();
+        for (through, at) in all.iter().flat_map(|one| all.iter().map(move |at| (*one, *at))) {
+            until_listed(&cluster, through, at).await;
         }
     }
+}
+
+#[tokio::test]
+async fn of_several_new_addresses_only_those_that_were_reached_are_listed() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.stop(2).await;
+    cluster.move_peers(2);
+    let (second, silent) = (Port::reserve("http"), Port::reserve("http"));
+    let mut served = [cluster.peer_url(2), second.url()];
+    served.sort();
+    let (urls, anothers) = (served.join(","), cluster.peer_url(1));
+    let advertise = format!("--initial-advertise-peer-urls={urls},{},{anothers}", silent.url());
+    cluster.set_own_flags(2, &[&format!("--listen-peer-urls={urls}"), &advertise]);
+    cluster.spawn(2);
+    until_listed_at(&cluster, 0, 2, &served).await;
 }
 
 #[tokio::test]
@@ -107,7 +128,7 @@ async fn a_second_process_with_a_copy_of_the_data_is_refused() {
     let at = (leader + 1) % 3;
     cluster.stop(at).await;
     let twin = cluster.prepare_twin(at);
-    copy(cluster.data_dir(at), cluster.data_dir(twin));
+    copy(cluster.data_dir(at), cluster.data_dir(twin)).unwrap();
     cluster.restart(&[at]).await.unwrap();
     sleep(Duration::from_secs(1)).await;
 

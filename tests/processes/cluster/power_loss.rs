@@ -8,8 +8,9 @@ use std::{
 
 use tokio::time::timeout;
 
-use crate::cluster::{check, disk::Disk, traffic::Traffic};
+use crate::cluster::{check, traffic::Traffic};
 use testkit::{
+    disk::Disk,
     machine,
     members::{Cluster, Setup, server_under_test},
 };
@@ -35,13 +36,13 @@ impl Disks {
     /// `None`, said loudly, where this machine cannot do it.
     fn make(skipped: &str) -> Option<Disks> {
         let home = tempfile::Builder::new().prefix("orrery-disks-").tempdir().unwrap();
-        let made: Result<Vec<Disk>, String> =
-            (0..MEMBERS).map(|at| Disk::make(home.path(), &format!("disk{at}"))).collect();
+        let made: anyhow::Result<Vec<Disk>> =
+            (0..MEMBERS).map(|at| Disk::make(home.path(), &format!("disk{at}"), 2)).collect();
         match made {
             Ok(disks) => Some(Disks { disks, home }),
             Err(error) => {
                 let rounds = machine::fault_rounds();
-                machine::announce(&format!("SKIPPED {rounds} rounds of {skipped}: {error}"));
+                machine::announce(&format!("SKIPPED {rounds} rounds of {skipped}: {error:#}"));
                 None
             }
         }
@@ -58,11 +59,11 @@ impl Disks {
         let all = cluster.indices();
         cluster.pause(&all);
         for disk in &self.disks {
-            disk.cut_power();
+            disk.cut_power().unwrap();
         }
         cluster.kill(&all);
         for disk in &self.disks {
-            disk.restore_power();
+            disk.restore_power().unwrap();
         }
     }
 }

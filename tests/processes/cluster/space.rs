@@ -12,10 +12,8 @@ use etcd_client::{
 };
 use tokio::time::sleep;
 
-use super::{
-    disk::Disk,
-    members::{Cluster, Setup},
-};
+use super::members::{Cluster, Setup};
+use testkit::disk::Disk;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -160,7 +158,7 @@ fn fill_disk(path: &Path) {
 async fn a_full_disk_is_an_alarm_and_not_the_end() {
     let mut setup = Setup::new(1);
     let home = setup.data_dirs[0].parent().unwrap().to_owned();
-    let disk = match Disk::make(&home, "small") {
+    let disk = match Disk::make(&home, "small", 2) {
         Ok(disk) => disk,
         Err(why) => return eprintln!("skipped, for want of a disk of its own: {why}"),
     };

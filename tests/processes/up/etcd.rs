@@ -2,7 +2,6 @@
 
 use std::{
     fs::File,
-    io::Write,
     net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -11,6 +10,7 @@ use std::{
 
 use serde_json::json;
 use tempfile::TempDir;
+use testkit::machine::announce;
 
 const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const ROUND_TRIPS: [[u64; 3]; 3] = [[1, 84, 158], [84, 1, 226], [158, 226, 1]];
@@ -20,17 +20,10 @@ const LONG: Duration = Duration::from_secs(120);
 
 /// The etcd that ETCD names, or the one in the cache, or another program beside it.
 pub(crate) fn program(name: &str) -> Option<PathBuf> {
-    let cached = || {
-        let peers = PathBuf::from(std::env::var_os("HOME")?).join(".cache/orrery/peers");
-        let folders = std::fs::read_dir(peers).ok()?.filter_map(Result::ok);
-        folders.map(|folder| folder.path().join("etcd")).find(|binary| binary.is_file())
-    };
-    let named = std::env::var_os("ETCD").filter(|named| !named.is_empty()).map(PathBuf::from);
-    let etcd = named.or_else(cached);
+    let etcd = testkit::peers::etcd();
     let found = etcd.map(|etcd| etcd.with_file_name(name)).filter(|path| path.is_file());
     if found.is_none() {
-        // Seen although the test passes, which captures what it prints.
-        let _ = writeln!(std::io::stderr(), "SKIPPED {name} in a network between regions: no etcd");
+        announce(&format!("SKIPPED {name} in a network between regions: no etcd"));
     }
     found
 }

@@ -14,7 +14,8 @@ const REASON_LINE: usize = 300;
 pub fn results_markdown(cells: &[Cell]) -> String {
     let mut text = String::from(
         "# Results of the fault tests\n\nWritten by `make jepsen-matrix` from the cells in \
-         `results/`; not meant to be edited.\n\n",
+         `results/`; not meant to be edited. Cells may share the machine with each other and with \
+         other tests, so their times are no benchmark.\n\n",
     );
     summary(&mut text, cells);
     not_valid(&mut text, cells);

@@ -1,5 +1,7 @@
 //! A member's disk: an ext4 image on a loop device, which can lose its power, fill up, be slow and
 //! die.
+//!
+//! Killing a process alone never shows a missing fsync: the page cache stays.
 
 use std::{
     fs,
@@ -9,9 +11,6 @@ use std::{
 use anyhow::{Context, Result};
 
 use crate::tool::run;
-
-/// Sparse, so it takes only what is written.
-const IMAGE_SIZE: &str = "1G";
 
 /// `FS_IOC_SHUTDOWN` without flushing the journal, on the directory given. Perl is part of every
 /// Debian, and the call from Rust would need `unsafe`.
@@ -24,7 +23,7 @@ const SHUTDOWN: &str = r#"
 /// Where version 1 of control groups bounds the writes of a device.
 const THROTTLE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
 
-/// The mount is the harness's own, so it ends with the harness.
+/// Mounted until it is dropped.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
@@ -32,11 +31,15 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub(super) fn make(directory: &Path, name: &str) -> Result<Disk> {
+    /// The image is sparse, so it takes only what is written.
+    ///
+    /// # Errors
+    /// Says what this machine lacks.
+    pub fn make(directory: &Path, name: &str, gibibytes: u32) -> Result<Disk> {
         let image = directory.join(format!("{name}.ext4"));
         let mount = directory.join(name);
         fs::create_dir(&mount).with_context(|| mount.display().to_string())?;
-        run("truncate", &["--size", IMAGE_SIZE, text(&image)])?;
+        run("truncate", &["--size", &format!("{gibibytes}G"), text(&image)])?;
         run("mkfs.ext4", &["-q", "-F", text(&image)])?;
         let disk = Disk { image, mount };
         disk.mount()?;
@@ -96,13 +99,14 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // What stays mounted ends with the harness's own mounts.
+        // Not every machine can throttle.
         let _ = self.throttle(0);
-        let _ = self.unmount();
+        if let Err(error) = self.unmount() {
+            eprintln!("a disk stays mounted: {error:#}");
+        }
     }
 }
 
-/// The harness makes these paths itself.
 fn text(path: &Path) -> &str {
-    path.to_str().expect("the harness's own paths are text")
+    path.to_str().expect("temporary paths are text")
 }

@@ -32,3 +32,9 @@ pub fn fed(name: &str, arguments: &[&str], input: &str) -> Result<String> {
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
+
+/// The commit that is tested, as git names it.
+pub fn commit() -> String {
+    let named = run("git", &["rev-parse", "--short", "HEAD"]);
+    named.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
+}

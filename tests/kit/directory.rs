@@ -1,4 +1,4 @@
-//! A directory as a crash of the process that works in it would leave it.
+//! Copies of a directory: at rest, and as a crash of the process that works in it would leave it.
 
 use std::{
     fs, io,
@@ -38,7 +38,11 @@ fn listing(folder: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     Ok(found)
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+/// Copies the files of a directory and of those in it, without RocksDB's text logs.
+///
+/// # Errors
+/// A file can't be read or written.
+pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for (path, _) in listing(from)? {
         let copied = to.join(path.strip_prefix(from).expect("it is inside"));

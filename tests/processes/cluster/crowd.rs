@@ -1,0 +1,40 @@
+//! More connections than a member may have open files.
+
+use tokio::net::TcpStream;
+
+use testkit::{
+    http::{Request, ask},
+    members::{Cluster, Setup},
+};
+
+const OPEN_FILES: u32 = 400;
+
+/// More than a file of the log holds, and than the store keeps in memory: both need new files.
+const WRITTEN_MEBIBYTES: usize = 80;
+
+#[tokio::test]
+async fn a_member_writes_and_answers_probes_while_idle_clients_exceed_its_open_files() {
+    let mut setup = Setup::new(1);
+    setup.open_files = Some(OPEN_FILES);
+    let cluster = setup.start().await;
+    let mut client = cluster.client(0).await;
+    client.put("before", "the crowd", None).await.unwrap();
+    let mut crowd = Vec::new();
+    for _ in 0..OPEN_FILES + 100 {
+        crowd.push(TcpStream::connect(cluster.client_address(0)).await.unwrap());
+    }
+    for _ in 0..WRITTEN_MEBIBYTES {
+        client.put("key", vec![0; 1 << 20], None).await.unwrap();
+    }
+    assert!(page(&cluster, "/health").await.contains(r#""health":"true""#));
+    let metrics = page(&cluster, "/metrics").await;
+    let waits =
+        |line: &str| line.strip_prefix("orrery_client_connections_waits_total ")?.parse().ok();
+    assert!(metrics.lines().find_map(waits) > Some(0u64), "{metrics}");
+    assert!(cluster.log(0).contains("too many connections of clients"));
+}
+
+async fn page(cluster: &Cluster, path: &str) -> String {
+    let request = Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX };
+    ask(cluster.client_address(0), &request).await.body
+}
