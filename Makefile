@@ -151,9 +151,14 @@ $(DEB):
 fuzz: setup ## feed the decoders with garbage, 5 minutes each (SECONDS_EACH=300)
 	@SECONDS_EACH='$(or $(SECONDS_EACH),300)' fuzz/run
 
+# For what runs for long enough to repay minutes of compiling. Generic code, such as tokio's, is compiled with the
+# crate that uses it.
+OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,--config profile.dev.package.$(crate).opt-level=2)
+export OPTIMISED
+
 simulate: setup ## three members (WITNESS=1: one of them a witness) in one process, with faults, from many seeds (SEEDS=2000) or one (SEED=7)
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
-	  cargo test --config profile.dev.package.orrery-server.opt-level=2 --test simulation -- --nocapture $(if $(WITNESS),a_witness_among,three_members)
+	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),a_witness_among,three_members)
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1

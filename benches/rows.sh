@@ -19,7 +19,7 @@ compare_puts() {
     make --no-print-directory build >&2
     # The clients share the processors with the servers, so they are optimised, too.
     ORRERY_BIN=$CARGO_TARGET_DIR/release/orrery cargo bench --quiet --profile dev \
-        --config profile.dev.package.orrery-server.opt-level=2 --bench compare -- \
+        $OPTIMISED --bench compare -- \
         speed --etcd "$1" --operations "$2" --rounds "$3" --members 3 --clients 64 --work put |
         awk '/op\/s/ { puts = $(NF - 1) } /cpu us\/op/ { time = $(NF - 1) } END { print puts, time }'
 }

@@ -8,7 +8,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+# By itself, so that its failure ends this script.
+library=$(deploy/rocksdb/build.sh "$1" --where)
 new=$(printf '# Written by `make setup`; gone, cargo goes on without.\n[build]\ntarget-dir = "%s"\n[env]\nROCKSDB_LIB_DIR = "%s"\n' \
-    "$2" "$(deploy/rocksdb/build.sh "$1" --where)")
+    "$2" "$library")
 # A newer file would have cargo look at everything again.
 [ "$(cat .cargo/built.toml 2>/dev/null)" = "$new" ] || echo "$new" >.cargo/built.toml
