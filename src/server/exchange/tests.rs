@@ -273,8 +273,8 @@ fn rows_that_make_no_sense_are_refused() {
         ("lease", b"k", b"", "bucket lease: 6b: no id"),
         ("lease", b"k", b"\xFF", "bucket lease: 6b: "),
         ("alarm", b"\xFF", b"", "bucket alarm: "),
-        ("auth", b"authRevision", b"1", "bucket auth: authRevision is no number"),
-        ("meta", b"finishedCompactRev", b"1", "bucket meta: finishedCompactRev is no revision"),
+        ("auth", b"authRevision", b"1", "bucket auth: authRevision is not a number"),
+        ("meta", b"finishedCompactRev", b"1", "bucket meta: finishedCompactRev is not a revision"),
     ] {
         let error = from_bytes(&file(bucket, key, value), None).unwrap_err().to_string();
         assert!(error.starts_with(words), "{error}");
