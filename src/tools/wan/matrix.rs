@@ -211,7 +211,7 @@ mod tests {
         refuses("{", "not valid JSON");
         refuses(r#"{"names":["a"],"milliseconds":[]}"#, "0 rows for 1 names");
         refuses(r#"{"names":["a","a"],"milliseconds":[[1,1],[1,1]]}"#, "\"a\" is listed twice");
-        refuses(r#"{"names":["east/us"],"milliseconds":[[1]]}"#, "no name of a region");
+        refuses(r#"{"names":["east/us"],"milliseconds":[[1]]}"#, "not a valid region name");
         refuses(
             r#"{"names":["East US","eastus"],"milliseconds":[[1,1],[1,1]]}"#,
             "is listed twice",
