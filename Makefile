@@ -154,7 +154,6 @@ fuzz: setup ## feed the decoders with garbage, 5 minutes each (SECONDS_EACH=300)
 # For what runs for long enough to repay minutes of compiling. Generic code, such as tokio's, is compiled with the
 # crate that uses it.
 OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,--config profile.dev.package.$(crate).opt-level=2)
-export OPTIMISED
 
 simulate: setup ## three members (WITNESS=1: one of them a witness) in one process, with faults, from many seeds (SEEDS=2000) or one (SEED=7)
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \

@@ -16,10 +16,6 @@ row() {
 #
 #   compare_puts OTHER OPERATIONS ROUNDS
 compare_puts() {
-    make --no-print-directory build >&2
-    # The clients share the processors with the servers, so they are optimised, too.
-    ORRERY_BIN=$CARGO_TARGET_DIR/release/orrery cargo bench --quiet --profile dev \
-        $OPTIMISED --bench compare -- \
-        speed --etcd "$1" --operations "$2" --rounds "$3" --members 3 --clients 64 --work put |
+    ETCD=$1 make --no-print-directory bench ARGS="--operations $2 --rounds $3 --members 3 --clients 64 --work put" |
         awk '/op\/s/ { puts = $(NF - 1) } /cpu us\/op/ { time = $(NF - 1) } END { print puts, time }'
 }

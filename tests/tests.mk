@@ -14,7 +14,9 @@ PEERS = $$(tests/interop/build-peers.sh)
 PROCESSES = cargo test --test processes --
 # What is measured, and what is shipped: the build that people run.
 SHIPPED_BIN = $${ORRERY_BIN:-$$($(MAKE) --no-print-directory build >&2 && echo $(ORRERY))}
-COMPARE = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$(PEERS)/etcd cargo bench --profile dev --bench compare --
+# The clients share the processors with the servers, so they are optimised, too.
+COMPARE = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$${ETCD:-$(PEERS)/etcd} \
+	cargo bench --profile dev $(OPTIMISED) --bench compare --
 REGIONS = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$(PEERS)/etcd cargo bench --profile dev --bench regions --
 # Built with the tests, so that nothing is built twice: tests turn on features of dependencies.
 TESTED_BIN = $${ORRERY_BIN:-$$(tests/share-build.sh '$(CARGO_TARGET_DIR)' \
@@ -69,8 +71,8 @@ fault-rounds: ## twenty rounds of kills and ten of power loss
 big-restart: ## 1 GiB loaded, SIGKILL, restart: time to the first get, and memory
 	$(PROCESSES) --ignored --nocapture --test-threads=1 cluster::big_restart::
 
-bench: ## throughput, latency and server CPU per operation beside etcd
-	$(COMPARE) speed
+bench: ## throughput, latency and server CPU per operation beside etcd, or beside another build (ETCD=...; ARGS=--help)
+	$(COMPARE) speed $(ARGS)
 
 workshop-targets: ## what whoever works on this waits for, beside what it may take (ROWS=lines,test,first,speed,busy; hours)
 	@benches/workshop/targets.sh $(subst $(comma), ,$(ROWS))

@@ -1,4 +1,4 @@
-//! Closed loops of puts and gets: each client sends its next request when it has its answer.
+//! Closed loops of puts, gets and lists: each client sends its next request when it has its answer.
 //!
 //! Clients and servers share the machine, so throughput says as much about the client as about the
 //! server; CPU per operation, summed over the members, counts the servers alone.
@@ -22,6 +22,12 @@ use testkit::members::Cluster;
 const KEYS: usize = 10_000;
 
 const VALUE: &[u8] = &[b'v'; 256];
+
+/// Keys in a page of a list, as kubectl asks for them.
+const PAGE_KEYS: i64 = 500;
+
+/// Other operations for each list, so that both are measured for about as long.
+const OPERATIONS_PER_LIST: usize = 100;
 
 /// Clients that share a connection; more connections would cost both sides more than requests do.
 const CLIENTS_PER_CONNECTION: usize = 16;
@@ -57,6 +63,10 @@ enum Work {
     Put,
     LinearizableGet,
     SerializableGet,
+    /// All keys with their values, in one answer
+    List,
+    /// The same, page by page
+    PagedList,
 }
 
 /// What is measured: every combination is.
@@ -90,6 +100,7 @@ pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec
             for server in order {
                 println!("{members} members, round {round}: {server:?}");
                 let cluster = servers.setup(server, members).start().await;
+                fill(&cluster).await?;
                 for (case, operations) in cases(members, plan) {
                     samples.push(sample(&cluster, case, server, round, operations).await?);
                 }
@@ -99,17 +110,25 @@ pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec
     Ok(samples)
 }
 
-/// Puts come first, so that the keys are there to be read.
+/// Writes every key, so that reads find them even when no puts are measured.
+async fn fill(cluster: &Cluster) -> anyhow::Result<()> {
+    let case = Case { members: cluster.indices().len(), work: Work::Put, clients: 64 };
+    run(&connect(cluster, case.clients).await?, case, KEYS).await.map(drop)
+}
+
 fn cases(members: usize, plan: Plan) -> Vec<(Case, usize)> {
     let works = [Work::Put, Work::LinearizableGet, Work::SerializableGet];
     let of = |work| {
         let case = |clients| Case { members, work, clients };
         [(case(64), 10 * plan.operations), (case(1), plan.operations)]
     };
+    let lists = plan.operations.div_ceil(OPERATIONS_PER_LIST);
+    let list = |work| (Case { members, work, clients: 1 }, lists);
     works
         .into_iter()
-        .filter(|work| plan.work.is_none_or(|wanted| *work == wanted))
         .flat_map(of)
+        .chain([Work::List, Work::PagedList].map(list))
+        .filter(|(case, _)| plan.work.is_none_or(|wanted| case.work == wanted))
         .filter(|(case, _)| plan.clients.is_none_or(|wanted| case.clients == wanted))
         .collect()
 }
@@ -187,6 +206,8 @@ async fn one_client(
             }
             Work::LinearizableGet => get(&mut client, key, false).await?,
             Work::SerializableGet => get(&mut client, key, true).await?,
+            Work::List => list(&mut client, 0).await?,
+            Work::PagedList => list(&mut client, PAGE_KEYS).await?,
         }
         latencies.push(begin.elapsed().as_secs_f64() * 1e6);
     }
@@ -196,6 +217,23 @@ async fn one_client(
 async fn get(client: &mut KvClient<Channel>, key: Bytes, serializable: bool) -> Result<(), Status> {
     let request = RangeRequest { key, serializable, ..RangeRequest::default() };
     client.range(request).await.map(|_| ())
+}
+
+/// Reads all keys, `limit` at a time; all at once if it is 0.
+async fn list(client: &mut KvClient<Channel>, limit: i64) -> Result<(), Status> {
+    let unbounded = Bytes::from_static(&[0]);
+    let (mut key, mut listed) = (unbounded.clone(), 0);
+    loop {
+        let range_end = unbounded.clone();
+        let request = RangeRequest { key, range_end, limit, ..RangeRequest::default() };
+        let page = client.range(request).await?.into_inner();
+        listed += page.kvs.len();
+        match page.kvs.last() {
+            Some(last) if page.more => key = [&last.key[..], &[0]].concat().into(),
+            _ if listed == KEYS => return Ok(()),
+            _ => return Err(Status::data_loss(format!("{listed} of {KEYS} keys were listed"))),
+        }
+    }
 }
 
 /// The quantities of the table, each with what makes it of a sample.
