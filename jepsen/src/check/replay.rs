@@ -11,13 +11,19 @@ pub(super) mod story;
 
 use base::proto::{
     command::command::Operation,
-    etcdserverpb::{RangeRequest, ResponseHeader, TxnResponse, response_op::Response},
+    etcdserverpb::{
+        RangeRequest, RangeResponse, ResponseHeader, TxnResponse, range_request::SortTarget,
+        response_op::Response,
+    },
 };
 use orrery_model::KeySpace;
 use server::state_machine::Reply;
 
 use super::{Checked, Verdict};
-use crate::history::{Answer, Call, History, Outcome, Request};
+use crate::{
+    history::{Answer, Call, History, Outcome, Request},
+    server::Kind,
+};
 use explain::Explained;
 use story::Story;
 
@@ -61,6 +67,8 @@ fn replay(history: &History, checked: &mut u64, notes: &mut Vec<String>) -> Resu
     for (id, ttl) in explained.leases() {
         model.leases.insert(id, (ttl, None));
     }
+    let is_etcd = history.run.server.starts_with(Kind::Etcd.name());
+    let server = if is_etcd { Kind::Etcd } else { Kind::Orrery };
     let mut answers = answers_by_revision(history);
     for revision in 1..=story.last() {
         if revision > 1 {
@@ -68,13 +76,15 @@ fn replay(history: &History, checked: &mut u64, notes: &mut Vec<String>) -> Resu
             *checked += 1;
         }
         for call in answers.remove(&revision).unwrap_or_default() {
-            compare(&model, call).map_err(violated)?;
+            compare(&model, call, server).map_err(violated)?;
             *checked += 1;
         }
     }
     if let Some((revision, calls)) = answers.into_iter().next() {
         let text = format!("answers of revision {revision}, which nobody saw: {:?}", calls[0]);
-        return Err(violated(text));
+        // The records are cut short when a member never comes back, which `recovery` reports.
+        let is_complete = history.ending.healed_in.is_some();
+        return Err(if is_complete { violated(text) } else { Fault::Unknown(text) });
     }
     explained.check_all_used(story.last()).map_err(violated)?;
     order::check(history, &explained).map_err(violated)?;
@@ -129,10 +139,10 @@ fn operation(request: &Request) -> Option<Operation> {
 }
 
 /// Compares the answer to a request that changed nothing with what the model says now.
-fn compare(model: &KeySpace, call: &Call) -> Result<(), String> {
+fn compare(model: &KeySpace, call: &Call, server: Kind) -> Result<(), String> {
     let Outcome::Ok(answer) = &call.outcome else { return Ok(()) };
     let expected = match (&call.request, operation(&call.request)) {
-        (Request::Range(request), _) => Answer::Range(range(model, request)?),
+        (Request::Range(request), _) => Answer::Range(range(model, request, server)?),
         (_, Some(operation)) => {
             let (reply, after) = model.answer(&operation).map_err(|refused| {
                 format!("{call:?} is to be refused at {}: {refused:?}", model.revision())
@@ -147,14 +157,16 @@ fn compare(model: &KeySpace, call: &Call) -> Result<(), String> {
     same(call, answer, &expected)
 }
 
-fn range(
-    model: &KeySpace,
-    request: &RangeRequest,
-) -> Result<base::proto::etcdserverpb::RangeResponse, String> {
+fn range(model: &KeySpace, request: &RangeRequest, server: Kind) -> Result<RangeResponse, String> {
     let request = RangeRequest { serializable: false, ..request.clone() };
-    model.range(&request).map_err(|refused| {
+    let mut response = model.range(&request).map_err(|refused| {
         format!("{request:?} is to be refused at revision {}: {refused:?}", model.revision())
-    })
+    })?;
+    // A deliberate difference (docs/compatibility.md), and no fault of etcd's.
+    if server == Kind::Etcd && request.keys_only && request.sort_target() != SortTarget::Value {
+        response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
+    }
+    Ok(response)
 }
 
 fn as_answer(reply: Reply) -> Result<Answer, String> {
@@ -202,5 +214,27 @@ fn forget_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
             response.responses.iter_mut().for_each(forget_headers);
         }
         None => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::proto::etcdserverpb::PutRequest;
+
+    use super::*;
+
+    #[test]
+    fn only_etcd_may_list_keys_without_their_leases() {
+        let mut model = KeySpace::new();
+        model.leases.insert(7, (60, None));
+        let put = PutRequest { key: "a".into(), lease: 7, ..PutRequest::default() };
+        model.apply(&Operation::Put(put)).unwrap();
+        let lease = |server, keys_only| {
+            let request = RangeRequest { key: "a".into(), keys_only, ..RangeRequest::default() };
+            range(&model, &request, server).unwrap().kvs[0].lease
+        };
+        assert_eq!(lease(Kind::Orrery, true), 7);
+        assert_eq!(lease(Kind::Etcd, true), 0);
+        assert_eq!(lease(Kind::Etcd, false), 7);
     }
 }
