@@ -193,6 +193,9 @@ pub struct Ending {
     /// HashKV at the same revision: member, hash, compact revision.
     pub hashes: BTreeMap<MemberIndex, (u32, i64)>,
     pub hash_revision: i64,
+    /// Members that were replaced with a hash unlike another member's, and at which revision.
+    #[serde(default)]
+    pub differed: Vec<(MemberIndex, i64)>,
     /// Lines of the members' logs that no run may have, with the member.
     pub panics: Vec<(MemberIndex, String)>,
     /// Members that ended by themselves.

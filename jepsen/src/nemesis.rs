@@ -235,7 +235,10 @@ impl Breaker {
             | Nemesis::Reorder
             | Nemesis::Rough
             | Nemesis::Bandwidth => self.break_packets(nemesis, led),
-            Nemesis::Membership => self.replace_a_member(led).await,
+            Nemesis::Membership => {
+                let at = self.one(led);
+                self.replace(at).await
+            }
         }
     }
 

@@ -55,6 +55,9 @@ fn hashes(history: &History) -> Checked {
             format!("members differ at revision {revision}, compacted at {compacted}: {parts}")
         });
     }
+    findings.demand(ending.differed.is_empty(), || {
+        format!("members differed before they were replaced, at revisions: {:?}", ending.differed)
+    });
     if groups.len() > 1 {
         let compacted: Vec<&i64> = groups.keys().collect();
         findings.unknown(format!("hashes of different compact revisions: {compacted:?}"));

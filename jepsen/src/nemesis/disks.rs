@@ -12,13 +12,16 @@ use rand::{Rng, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use super::{Breaker, Broken, Nemesis, START_DEADLINE};
-use crate::history::MemberIndex;
+use crate::{admin, history::MemberIndex};
 
 /// Room that a full disk leaves.
 const BYTES_LEFT: u64 = 64 << 10;
 
 /// Writes per second of a slow disk.
 const WRITES: std::ops::Range<u32> = 10..60;
+
+/// How long clients use a member that has started with a damaged file.
+const SERVES_DAMAGED: Duration = Duration::from_secs(3);
 
 /// Longer than a member takes to notice that its disk is gone.
 const NOTICE: Duration = Duration::from_secs(2);
@@ -118,20 +121,43 @@ impl Breaker {
         Ok((format!("{name} {what} {place}"), Some("the file is changed".to_owned())))
     }
 
-    /// A member with wrong bytes may refuse to start, and then has its old data back. If it serves,
-    /// the checkers judge it. One that does neither in time may have promised things that its old
-    /// data do not know, so it is replaced.
+    /// A member with wrong bytes may refuse to start, and then has its old data back. Otherwise it
+    /// serves for a while, which the checkers judge, and is replaced: it may stop whenever it reads
+    /// the damage, and may have promised things that its old data do not know.
     pub(super) async fn start_corrupted(&mut self, at: MemberIndex) -> Result<Option<String>> {
         self.cluster.start(at)?;
         match self.cluster.ready(at, START_DEADLINE).await {
-            Ok(()) => return Ok(Some("it starts nevertheless".to_owned())),
-            Err(_) if self.cluster.ended(at).is_some() => {}
-            Err(_) => {
-                self.cluster.kill(at);
-                let led = Some(at);
-                return self.replace_a_member(led).await.map(|replaced| replaced.evidence);
+            Ok(()) => {
+                sleep(SERVES_DAMAGED).await;
+                self.examine(at).await;
             }
+            Err(_) if self.cluster.ended(at).is_some() => return self.restore(at).await,
+            Err(_) => {}
         }
+        self.cluster.kill(at);
+        Ok(self.replace(at).await?.evidence)
+    }
+
+    /// Notes what the end of the run would have shown of a damaged member. It may refuse to answer,
+    /// or stop with an error; it may not crash, or hold other keys than its neighbour.
+    async fn examine(&mut self, at: MemberIndex) {
+        let neighbour = (at + 1) % self.cluster.size();
+        let difference = async {
+            let revision = admin::revision(at).await?.min(admin::revision(neighbour).await?);
+            let (own, other) =
+                (admin::hash(at, revision).await?, admin::hash(neighbour, revision).await?);
+            let differs = own.compact_revision == other.compact_revision && own.hash != other.hash;
+            anyhow::Ok(differs.then_some((at, revision)))
+        };
+        let difference = difference.await.unwrap_or_default();
+        let crash = self.cluster.ended(at).filter(|status| status != "exit status: 1");
+        let ending = &mut self.recorder.history().ending;
+        ending.differed.extend(difference);
+        ending.ended_alone.extend(crash.map(|status| (at, status)));
+    }
+
+    /// Starts a member on the data that it had before they were damaged.
+    async fn restore(&mut self, at: MemberIndex) -> Result<Option<String>> {
         self.cluster.kill(at);
         let disk = self.cluster.world.disks[at].path();
         let (directory, kept) = (disk.join("data"), disk.join("kept"));

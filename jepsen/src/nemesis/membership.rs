@@ -11,8 +11,7 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
 
 impl Breaker {
     /// All of it happens while clients work; when it is over the cluster is as large as before.
-    pub(super) async fn replace_a_member(&mut self, led: Option<MemberIndex>) -> Result<Broken> {
-        let at = self.one(led);
+    pub(super) async fn replace(&mut self, at: MemberIndex) -> Result<Broken> {
         let others: Vec<_> = self.cluster.all().into_iter().filter(|other| *other != at).collect();
         let through = admin::some_leader(&self.cluster.all(), START_DEADLINE).await?;
         let through = if through == at { others[0] } else { through };

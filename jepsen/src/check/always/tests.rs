@@ -89,6 +89,11 @@ fn missing_hashes_are_no_pass_unless_members_were_taken_away() {
 }
 
 #[test]
+fn replacing_a_member_does_not_hide_that_it_differed() {
+    violated(changed("hashes", |it| it.ending.differed.push((1, 7))), "[(1, 7)]");
+}
+
+#[test]
 fn panics_and_sudden_ends_are_found() {
     let panicked = |it: &mut History| it.ending.panics.push((2, "thread panicked".into()));
     violated(changed("alive", panicked), "member 2: thread panicked");
