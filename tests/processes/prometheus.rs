@@ -136,17 +136,19 @@ async fn a_disk_that_others_fill_is_told_of() {
     let _turn = TURN.lock().await;
     // A reserve so large that little is left above it, in place of a disk that is small.
     let disk = tempfile::Builder::new().prefix("orrery-prometheus-").tempdir().unwrap();
-    let free = statvfs(disk.path()).unwrap();
-    let free = free.blocks_available() * free.fragment_size();
-    assert!(free > 4 * GIBIBYTE, "only {free} bytes are free here");
+    let free =
+        || statvfs(disk.path()).map(|it| it.blocks_available() * it.fragment_size()).unwrap();
+    assert!(free() > 4 * GIBIBYTE, "only {} bytes are free here", free());
+    let reserve = free() - 2 * GIBIBYTE;
     let mut setup = Setup::new(3);
-    setup.flags.push(format!("--disk-reserve-bytes={}", free - 2 * GIBIBYTE));
+    setup.flags.push(format!("--disk-reserve-bytes={reserve}"));
     let cluster = setup.start().await;
     let prometheus = Prometheus::start(&program, &cluster).await;
     prometheus.until_only(&[]).await;
 
     let file = fs::File::create(disk.path().join("file")).unwrap();
-    let length = i64::try_from(3 * GIBIBYTE).unwrap();
+    // Other programs may have freed space meanwhile.
+    let length = i64::try_from(free().saturating_sub(reserve) + GIBIBYTE).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, length).unwrap();
     prometheus.until_only(&["orreryAlarm"]).await;
     drop(cluster);
