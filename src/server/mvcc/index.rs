@@ -190,7 +190,7 @@ impl Walk<'_> {
                 continue;
             }
             let version = Version::new(main, row);
-            self.skip_to(&tables::behind(&self.key))?;
+            self.skip_key()?;
             if version.is_some() {
                 return Ok(version);
             }
@@ -200,15 +200,31 @@ impl Walk<'_> {
 
     /// Goes to the first row at or after `target`.
     fn skip_to(&mut self, target: &[u8]) -> Result<(), Error> {
-        for _ in 0..NEAR {
-            self.cursor.step()?;
-            match self.cursor.row() {
-                Some((row, _)) if row < target => {}
-                Some(_) | None => return Ok(()),
-            }
+        if !step_past(&mut self.cursor, |row| row < target)? {
+            self.cursor.seek(target)?;
         }
-        self.cursor.seek(target)
+        Ok(())
     }
+
+    /// Goes to the first row of the next key.
+    fn skip_key(&mut self) -> Result<(), Error> {
+        // No escaped key is the prefix of another.
+        if !step_past(&mut self.cursor, |row| row.starts_with(&self.key))? {
+            self.cursor.seek(&tables::behind(&self.key))?;
+        }
+        Ok(())
+    }
+}
+
+/// Leaves the current row and the unwanted ones after it; false if there are too many to step over.
+fn step_past(cursor: &mut Cursor<'_>, is_unwanted: impl Fn(&[u8]) -> bool) -> Result<bool, Error> {
+    for _ in 0..NEAR {
+        cursor.step()?;
+        if !cursor.key().is_some_and(&is_unwanted) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn parse<'a>(key: &'a [u8], row: &[u8]) -> Result<(&'a [u8], Revision, VersionRow), Error> {

@@ -31,7 +31,7 @@ const READ_BYTES_MAX: usize = 2 * PAGE_BYTES;
 
 /// Keys of the first read, and of any: neighbours in the store cost less when read together.
 const FIRST_READ: usize = 32;
-const READ_KEYS_MAX: usize = 256;
+const READ_KEYS_MAX: usize = 1024;
 
 /// Bytes that an answer may read before it counts as long and bypasses the cache, which holds
 /// thirty times as much.

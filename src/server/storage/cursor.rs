@@ -132,6 +132,15 @@ impl<'a> Cursor<'a> {
         Some((&key[1..], value))
     }
 
+    /// The key alone, which costs less.
+    pub fn key(&self) -> Option<&[u8]> {
+        match self.at {
+            At::Stored => self.stored.key()?.get(1..),
+            At::Changed(key, _) => key.get(1..),
+            At::End => None,
+        }
+    }
+
     fn step_changed(&mut self) {
         let next = self.changed.next().map(|(key, value)| (key.as_slice(), value));
         self.next_changed = next.filter(|(key, _)| *key < self.end.as_slice());

@@ -1,7 +1,7 @@
 //! Reading many rows by their keys, one at a time. RocksDB's own way reads them all before it says
 //! how large any is, and so bounds no memory.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use super::{Caching, Error, Snapshot, cursor::Overlay, engine::engine_error, tables::Table};
@@ -11,6 +11,9 @@ const STEPS_MAX: u64 = 8;
 
 /// Bytes of a row from which on stepping saves nothing: such rows have file blocks to themselves.
 const LARGE_ROW_BYTES: usize = 16 << 10;
+
+/// Most bytes of an allocation that several rows share.
+const SHARED_BYTES_MAX: usize = 64 << 10;
 
 /// Where a row is likely to be among the others that are read. A wrong guess costs only time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,11 +29,36 @@ pub enum Neighbours {
 pub struct Lookups<'a> {
     snapshot: &'a Snapshot,
     overlay: Option<&'a Overlay>,
-    table: Table,
+    /// The full key of the row that is read.
+    key: Vec<u8>,
+    copies: Copies,
     caching: Caching,
     options: ReadOptions,
     /// Made for the first row that has neighbours.
     walker: Option<DBRawIterator<'a>>,
+}
+
+/// Memory for rows. Small ones share allocations, which grow with what has been read: a few rows
+/// hold little more than they need.
+#[derive(Default)]
+struct Copies {
+    free: BytesMut,
+    bytes: usize,
+}
+
+impl Copies {
+    fn of(&mut self, row: &[u8]) -> Bytes {
+        // What is left of an allocation is lost, so it must be a small part.
+        if row.len() > SHARED_BYTES_MAX / 16 {
+            return Bytes::copy_from_slice(row);
+        }
+        self.bytes += row.len();
+        if self.free.capacity() < row.len() {
+            self.free = BytesMut::with_capacity(self.bytes.min(SHARED_BYTES_MAX));
+        }
+        self.free.extend_from_slice(row);
+        self.free.split().freeze()
+    }
 }
 
 impl<'a> Lookups<'a> {
@@ -42,7 +70,8 @@ impl<'a> Lookups<'a> {
     ) -> Lookups<'a> {
         let mut options = snapshot.options();
         options.fill_cache(caching == Caching::Fill);
-        Lookups { snapshot, overlay, table, caching, options, walker: None }
+        let (key, copies) = (table.key(&[]), Copies::default());
+        Lookups { snapshot, overlay, key, copies, caching, options, walker: None }
     }
 
     /// The row with this key, if there is one.
@@ -51,19 +80,21 @@ impl<'a> Lookups<'a> {
     /// The store can't be read, or the read is no longer wanted.
     pub fn get(&mut self, key: &[u8], neighbours: Neighbours) -> Result<Option<Bytes>, Error> {
         self.snapshot.check_wanted()?;
-        let key = self.table.key(key);
-        if let Some(changed) = self.overlay.and_then(|overlay| overlay.get(&key)) {
+        self.key.truncate(size_of::<Table>());
+        self.key.extend_from_slice(key);
+        if let Some(changed) = self.overlay.and_then(|overlay| overlay.get(&self.key)) {
             return Ok(changed.clone());
         }
-        if let Some(row) = self.walk_to(&key, neighbours) {
+        if let Some(row) = self.walk_to(neighbours) {
             return Ok(Some(row));
         }
-        let row = self.snapshot.generation().db.get_pinned_opt(key, &self.options);
-        Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row)))
+        let row = self.snapshot.generation().db.get_pinned_opt(&self.key, &self.options);
+        Ok(row.map_err(engine_error)?.map(|row| self.copies.of(&row)))
     }
 
     /// `None` leaves the answer, or the error, to a lookup of the key alone.
-    fn walk_to(&mut self, key: &[u8], neighbours: Neighbours) -> Option<Bytes> {
+    fn walk_to(&mut self, neighbours: Neighbours) -> Option<Bytes> {
+        let key = self.key.as_slice();
         let steps = match neighbours {
             Neighbours::None => return None,
             Neighbours::Follow => 0,
@@ -84,6 +115,6 @@ impl<'a> Lookups<'a> {
         if walker.key() != Some(key) {
             walker.seek(key);
         }
-        walker.item().filter(|(at, _)| *at == key).map(|(_, row)| Bytes::copy_from_slice(row))
+        walker.item().filter(|(at, _)| *at == key).map(|(_, row)| self.copies.of(row))
     }
 }

@@ -159,16 +159,21 @@ impl Keys {
     }
 
     /// The next keys, encoded; `None` after the last ones.
-    fn next(&mut self, view: &View) -> Result<Option<Bytes>, mvcc::Error> {
+    async fn next(&mut self, views: &Views) -> Result<Option<Bytes>, axum::Error> {
         if let Some((keys, _)) = self.kept.pop_front() {
             return Ok(Some(keys));
         }
-        let Some(pages) = self.rest.as_mut().filter(|pages| !pages.are_done()) else {
+        let Some(mut pages) = self.rest.take().filter(|pages| !pages.are_done()) else {
             return Ok(None);
         };
-        let kvs = view.keys().next_page(pages)?;
-        let page = RangeResponse { kvs, ..RangeResponse::default() };
-        Ok(Some(page.encode_to_vec().into()))
+        let view = views().await.map_err(axum::Error::new)?;
+        let read = aside(move || {
+            let kvs = view.keys().next_page(&mut pages)?;
+            Ok((RangeResponse { kvs, ..RangeResponse::default() }.encode_to_vec(), pages))
+        });
+        let (page, pages) = read.await.map_err(axum::Error::new)?;
+        self.rest = Some(pages);
+        Ok(Some(page.into()))
     }
 }
 
@@ -298,20 +303,14 @@ pub(crate) fn completed(response: axum::response::Response) -> axum::response::R
 }
 
 impl Parts {
-    async fn next(self) -> Result<Option<(Frame<Bytes>, Parts)>, axum::Error> {
-        let view = (self.views)().await.map_err(axum::Error::new)?;
-        let read = aside(move || self.read(&view)).await.map_err(axum::Error::new)?;
-        Ok(read.map(|(bytes, parts)| (Frame::data(bytes), parts)))
-    }
-
-    fn read(mut self, view: &View) -> Result<Option<(Bytes, Parts)>, mvcc::Error> {
+    async fn next(mut self) -> Result<Option<(Frame<Bytes>, Parts)>, axum::Error> {
         while let Some(part) = self.parts.front_mut() {
             let next = match part {
                 Part::Bytes(bytes) => Some(std::mem::take(bytes)).filter(|it| !it.is_empty()),
-                Part::Keys(keys) => keys.next(view)?,
+                Part::Keys(keys) => keys.next(&self.views).await?,
             };
             match next {
-                Some(bytes) => return Ok(Some((bytes, self))),
+                Some(bytes) => return Ok(Some((Frame::data(bytes), self))),
                 None => drop(self.parts.pop_front()),
             }
         }
