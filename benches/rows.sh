@@ -14,8 +14,8 @@ row() {
 
 # Puts in a second and the processor time of one, against another build: two numbers.
 #
-#   compare_puts OTHER OPERATIONS ROUNDS
+#   compare_puts OTHER ROUNDS
 compare_puts() {
-    ETCD=$1 make --no-print-directory bench ARGS="--operations $2 --rounds $3 --members 3 --clients 64 --work put" |
-        awk '/op\/s/ { puts = $(NF - 1) } /cpu us\/op/ { time = $(NF - 1) } END { print puts, time }'
+    make --no-print-directory bench ETCD="$1" ROWS=put ARGS="--rounds $2" |
+        awk -F ' *[|] *' '{ ratio[$2] = $5 } END { print ratio["per second"], ratio["processor time"] }'
 }

@@ -26,8 +26,9 @@ if command -v go >/dev/null; then
     run etcd-suite
     run kubernetes
     run jetcd
+    run bench-trial
 else
-    skip "etcd's, Kubernetes' and jetcd's tests: Go is not installed"
+    skip "etcd's, Kubernetes' and jetcd's tests, and the trial of the bench: Go is not installed"
 fi
 if [ "$(id -u)" = 0 ]; then
     run jepsen-smoke SEED=1

@@ -14,9 +14,15 @@ PEERS = $$(tests/interop/build-peers.sh)
 PROCESSES = cargo test --test processes --
 # What is measured, and what is shipped: the build that people run.
 SHIPPED_BIN = $${ORRERY_BIN:-$$($(MAKE) --no-print-directory build >&2 && echo $(ORRERY))}
-# The clients share the processors with the servers, so they are optimised, too.
 COMPARE = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$${ETCD:-$(PEERS)/etcd} \
-	cargo bench --profile dev $(OPTIMISED) --bench compare --
+	cargo bench --profile dev --bench compare --
+# Built with a test, so that dependencies have the features that they were built with for the tests.
+SPEED = server=$(SHIPPED_BIN) && peers=$$(tests/interop/build-peers.sh benchmark) \
+	&& cargo build --quiet --workspace --bin speed --test tidy \
+	&& $(CARGO_TARGET_DIR)/debug/speed --ours $$server --other $${ETCD:-$$peers/etcd} --benchmark $$peers/benchmark
+# Results are kept only of a run that is as benches/RESULTS.md describes it.
+SPEED_COMMIT = $${COMMIT:-$$(git rev-parse --short HEAD)$$(git diff --quiet HEAD -- src proto || echo ' and changes')}
+SPEED_ROWS = $(if $(SHORT)$(ETCD)$(ARGS),,--keep "$(SPEED_COMMIT)") $(ARGS) $(ROWS)
 REGIONS = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$(PEERS)/etcd cargo bench --profile dev --bench regions --
 # Built with the tests, so that nothing is built twice: tests turn on features of dependencies.
 TESTED_BIN = $${ORRERY_BIN:-$$(tests/share-build.sh '$(CARGO_TARGET_DIR)' \
@@ -28,7 +34,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
-	region-targets region-tables region-picture bench bench-parts gap rolling-restart
+	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
 .PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets interop jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
@@ -71,8 +77,14 @@ fault-rounds: ## twenty rounds of kills and ten of power loss
 big-restart: ## 1 GiB loaded, SIGKILL, restart: time to the first get, and memory
 	$(PROCESSES) --ignored --nocapture --test-threads=1 cluster::big_restart::
 
-bench: ## throughput, latency and server CPU per operation beside etcd, or beside another build (ETCD=...; ARGS=--help)
-	$(COMPARE) speed $(ARGS)
+bench: ## what requests cost beside etcd or another build (SHORT=1: five minutes; ROWS=..., ETCD=..., ARGS=--help)
+	@$(SPEED) $(if $(SHORT),--length seconds --size brief) $(SPEED_ROWS)
+
+speed-targets: ## the same with the rows that take hours; fails if a target is missed (ROWS=heartbeat,cliff,api-server,...)
+	@$(SPEED) --length hours --targets $(SPEED_ROWS)
+
+bench-trial: ## a little of every row, to see that it runs
+	@$(SPEED) --length hours --size trial --rounds 1 $(ROWS)
 
 workshop-targets: ## what whoever works on this waits for, beside what it may take (ROWS=lines,test,first,speed,busy; hours)
 	@benches/workshop/targets.sh $(subst $(comma), ,$(ROWS))

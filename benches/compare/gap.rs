@@ -18,8 +18,8 @@ use tokio::{
 };
 use tonic::transport::Channel;
 
-use crate::{Server, Servers, statistics::quantile};
-use testkit::members::Cluster;
+use crate::{Server, Servers};
+use testkit::{members::Cluster, statistics::quantile};
 
 const MEMBERS: usize = 3;
 

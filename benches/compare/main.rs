@@ -1,16 +1,12 @@
-//! This server beside etcd, in turns, on one machine: what they cost and what their failures cost.
+//! What the loss of a member costs with this server and with etcd, in turns, on one machine.
 //!
-//! `speed` measures throughput, latency and server CPU per operation. `gap` measures for how long
-//! no write is acknowledged when the leader is killed or stopped, `rolling` the same while all
-//! members are restarted in turn. Each prints a table and writes JSON.
+//! `gap` measures for how long no write is acknowledged when the leader is killed or stopped,
+//! `rolling` the same while all members are restarted in turn. Each prints a table and writes JSON.
 
 #![expect(clippy::print_stdout, reason = "its tables are for people at a terminal")]
 
-mod cpu;
 mod gap;
 mod rolling;
-mod speed;
-mod statistics;
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +18,7 @@ use testkit::{machine, members::Setup};
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
-    measure: Option<Measure>,
+    measure: Measure,
     /// etcd to compare with
     #[arg(long, env = "ETCD_BIN", global = true)]
     etcd: Option<PathBuf>,
@@ -36,8 +32,6 @@ struct Arguments {
 
 #[derive(Clone, Copy, Subcommand)]
 enum Measure {
-    /// Throughput, latency and server CPU per operation
-    Speed(speed::Plan),
     /// Time without acknowledged writes when the leader is killed or stopped
     Gap(gap::Plan),
     /// Time without acknowledged writes, and failed requests, while all members are restarted
@@ -73,12 +67,7 @@ async fn main() -> anyhow::Result<()> {
         arguments.etcd.ok_or_else(|| anyhow::anyhow!("--etcd or ETCD_BIN must name etcd"))?;
     let servers = Servers { etcd };
     let _turn = machine::exclusive();
-    match arguments.measure.unwrap_or(Measure::Speed(speed::Plan::default())) {
-        Measure::Speed(plan) => {
-            let samples = speed::measure(&servers, plan).await?;
-            speed::print(&samples);
-            write(arguments.out, "speed.json", &samples)
-        }
+    match arguments.measure {
         Measure::Gap(plan) => {
             let samples = gap::measure(&servers, plan).await?;
             gap::print(&samples);

@@ -3,8 +3,8 @@
 use clap::Args;
 use serde::Serialize;
 
-use crate::{Server, Servers, statistics::quantile};
-use testkit::rolling_restart::roll;
+use crate::{Server, Servers};
+use testkit::{rolling_restart::roll, statistics::quantile};
 
 const MEMBERS: usize = 3;
 

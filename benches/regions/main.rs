@@ -170,7 +170,7 @@ async fn measure(rows: &[Row], extent: &Extent, results: &Results) -> anyhow::Re
             true => println!("{}", row.name()),
             false => println!("{}, about {} minutes", row.name(), row.minutes()),
         }
-        let (machine, commit) = (results::machine(), testkit::tool::commit());
+        let (machine, commit) = (machine::description(), testkit::tool::commit());
         match row.measure(extent).await {
             Ok(measured) => {
                 let measured = measured.on(machine, commit);

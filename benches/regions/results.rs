@@ -164,31 +164,6 @@ fn table(results: &[(Row, Measured)]) -> String {
     text
 }
 
-/// "2 cores of an AMD EPYC, 24 GiB, Linux 6.18".
-pub(crate) fn machine() -> String {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let field = |text: &str, name: &str| {
-        let line = text.lines().find(|line| line.starts_with(name))?;
-        Some(line.split_once(':')?.1.trim().to_owned())
-    };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    // Its family: the first words, up to one with a number.
-    let model = field(&read("/proc/cpuinfo"), "model name").unwrap_or_default();
-    let words =
-        model.split_whitespace().take_while(|it| !it.contains(|c: char| c.is_ascii_digit()));
-    let model = words.collect::<Vec<_>>().join(" ");
-    let memory = field(&read("/proc/meminfo"), "MemTotal").unwrap_or_default();
-    let kib: f64 = memory.trim_end_matches(" kB").parse().unwrap_or_default();
-    let gib = (kib / 1024.0 / 1024.0).ceil();
-    let release = read("/proc/sys/kernel/osrelease");
-    let release = release.split('.').take(2).collect::<Vec<_>>().join(".");
-    let load = read("/proc/loadavg");
-    let load = load.split(' ').next().and_then(|it| it.parse::<f64>().ok()).unwrap_or_default();
-    // What the row before has left of itself is less.
-    let busy = if load > cores as f64 + 1.0 { ", **busy with other work**" } else { "" };
-    format!("{cores} cores of an {model}, {gib} GiB, Linux {release}{busy}")
-}
-
 pub(crate) fn seconds(seconds: f64) -> String {
     match seconds {
         whole if whole.fract() == 0.0 => format!("{whole} s"),

@@ -201,7 +201,7 @@ first() {
 speed() {
     [ -n "${RELEASED:-}" ] || { echo 'speed: RELEASED names the build to compare with' >&2; return 1; }
     local puts time
-    read -r puts time < <(compare_puts "$RELEASED" "${OPERATIONS:-10000}" "${ROUNDS:-15}")
+    read -r puts time < <(compare_puts "$RELEASED" "${ROUNDS:-15}")
     row 'puts in a second, against that build' "$puts" '>=' 1.1 ''
     row 'processor time of a put, against that build' "$time" '<=' 0.9 ''
 }

@@ -48,7 +48,7 @@ faults() {
 speed() {
     [ -n "${BEFORE:-}" ] || { echo 'speed: BEFORE names the build to compare with' >&2; return 1; }
     local puts
-    read -r puts _ < <(compare_puts "$BEFORE" "${OPERATIONS:-10000}" "${ROUNDS:-15}")
+    read -r puts _ < <(compare_puts "$BEFORE" "${ROUNDS:-15}")
     row 'puts in a second, against the build before' "$puts" '>=' 0.98 ''
 }
 

@@ -39,7 +39,17 @@ pub struct Group {
 }
 
 impl Bars {
+    /// The plot as a figure with its legend.
     pub fn figure(&self) -> String {
+        frame::end(self.unfinished(), &Vec::from_iter(&self.series), &[])
+    }
+
+    /// The plot as an SVG file, without a legend.
+    pub fn picture(&self) -> String {
+        frame::end_alone(&self.unfinished())
+    }
+
+    fn unfinished(&self) -> String {
         let group_height = self.series.len().max(1) as f64 * BAR + GAP;
         let (top, bottom) = (TOP, TOP + self.groups.len().max(1) as f64 * group_height + GAP);
         let values = self.groups.iter().flat_map(|group| &group.values);
@@ -49,8 +59,7 @@ impl Bars {
         for (place, group) in self.groups.iter().enumerate() {
             self.draw(&mut svg, group, &x, top + GAP + place as f64 * group_height);
         }
-        let entries: Vec<_> = self.series.iter().collect();
-        frame::end(svg, &entries, &[])
+        svg
     }
 
     fn draw(&self, svg: &mut String, group: &Group, x: &Mapping, top: f64) {

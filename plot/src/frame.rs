@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{
-    Axis, Entry, Swatch,
+    Axis, Entry, STYLE, Swatch,
     markup::{escape, pixels},
     scale::Mapping,
 };
@@ -17,6 +17,8 @@ pub(crate) const TOP: f64 = 8.0;
 /// Under the plot, for the labels of the horizontal axis.
 pub(crate) const UNDER: f64 = 40.0;
 
+const FIGURE: &str = "<figure class=\"plot\">";
+
 /// The pixels between which the plot lies, from top to bottom.
 pub(crate) type Height = (f64, f64);
 
@@ -24,7 +26,7 @@ pub(crate) type Height = (f64, f64);
 pub(crate) fn begin(title: &str, height: f64) -> String {
     let (title, width, height) = (escape(title), pixels(WIDTH), pixels(height));
     format!(
-        "<figure class=\"plot\"><svg xmlns=\"http://www.w3.org/2000/svg\" \
+        "{FIGURE}<svg xmlns=\"http://www.w3.org/2000/svg\" \
          viewBox=\"0 0 {width} {height}\" role=\"img\" aria-label=\"{title}\">"
     )
 }
@@ -40,6 +42,12 @@ pub(crate) fn end(mut svg: String, entries: &[&Entry], remarks: &[String]) -> St
     }
     svg.push_str("</figcaption></figure>\n");
     svg
+}
+
+/// Closes the picture as a file of its own, which carries its style.
+pub(crate) fn end_alone(svg: &str) -> String {
+    let (svg, style) = (svg.trim_start_matches(FIGURE), STYLE.replace("figure.plot", "svg"));
+    format!("{svg}<style>{style}svg {{ background: var(--ground); }}</style></svg>\n")
 }
 
 fn legend(entries: &[&Entry]) -> String {

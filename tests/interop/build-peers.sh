@@ -1,6 +1,8 @@
 #!/bin/sh
 # Builds the etcd that tests and benchmarks compare with, from the module versions that tests/go.mod
 # pins, and prints the directory of the binaries (etcd, etcdctl, etcdutl). Once built, it is fast.
+#
+#   build-peers.sh [benchmark]     with etcd's load generator, too
 set -eu
 cd "$(dirname "$0")"
 
@@ -19,4 +21,5 @@ build() {
 build etcd go.etcd.io/etcd/server/v3
 build etcdctl go.etcd.io/etcd/etcdctl/v3
 build etcdutl go.etcd.io/etcd/etcdutl/v3
+[ "${1:-}" != benchmark ] || build benchmark go.etcd.io/etcd/v3/tools/benchmark
 echo "$peers"

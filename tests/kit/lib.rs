@@ -9,14 +9,16 @@ pub mod members;
 pub mod peers;
 pub mod port;
 pub mod rolling_restart;
+pub mod statistics;
 pub mod steady_load;
 pub mod tool;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The `orrery` that cargo has built with the program that runs.
 pub fn orrery() -> PathBuf {
     let program = std::env::current_exe().expect("a process can name its file");
-    let built = program.parent().and_then(Path::parent).expect("cargo puts tests into deps/");
-    built.join("orrery")
+    // Cargo puts tests into deps/.
+    let built = program.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
+    built.expect("a file is in a directory").join("orrery")
 }

@@ -29,6 +29,9 @@ const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
 const POLL: Duration = Duration::from_millis(5);
 
+/// In a cluster's temporary directory.
+const CERTIFICATES: &str = "certs";
+
 /// What to start.
 pub struct Setup {
     pub binary: PathBuf,
@@ -67,7 +70,7 @@ impl Setup {
     /// The same, with certificates that members require from clients and from each other.
     pub fn secure(size: usize) -> Setup {
         let mut setup = Setup::new(size);
-        let dir = setup.home.path().join("certs");
+        let dir = setup.home.path().join(CERTIFICATES);
         let made = Command::new(crate::orrery())
             .args(["certs", "--host", "127.0.0.1", "--out", path_text(&dir)])
             .stdout(Stdio::null())
@@ -87,6 +90,11 @@ impl Setup {
         let authority = Certificate::from_pem(read("ca.crt"));
         setup.tls = Some(TlsOptions::new().ca_certificate(authority).identity(shown));
         setup
+    }
+
+    /// The directory with the certificates, if the members require any.
+    pub fn certificates(&self) -> Option<PathBuf> {
+        self.tls.is_some().then(|| self.home.path().join(CERTIFICATES))
     }
 
     /// Members that do not run yet.

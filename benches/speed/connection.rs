@@ -1,0 +1,224 @@
+//! gRPC calls straight on HTTP/2. A general client's layers cost about as much as the server that
+//! is measured, and would be the limit.
+
+use std::{net::SocketAddr, path::Path, sync::Arc};
+
+use anyhow::{Context, bail, ensure};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use h2::{
+    RecvStream, SendStream,
+    client::{Builder, ResponseFuture, SendRequest},
+};
+use http::{
+    HeaderMap, HeaderValue, Request, Uri,
+    header::{CONTENT_TYPE, TE},
+    uri::{Authority, PathAndQuery, Scheme},
+};
+use prost::Message;
+use rustls::{
+    ClientConfig, RootCertStore,
+    crypto::aws_lc_rs,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::TlsConnector;
+
+/// Bytes that a server may send ahead: as far as Go's client widens its window.
+const WINDOW_BYTES: u32 = 16 << 20;
+
+/// Before each message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// A connection to one member. It is not made again once it breaks.
+pub(crate) struct Connection {
+    sender: SendRequest<Bytes>,
+    scheme: Scheme,
+    authority: Authority,
+}
+
+/// A call under way.
+pub(crate) struct Call {
+    requests: SendStream<Bytes>,
+    response: ResponseFuture,
+    /// `None` until the response has begun.
+    body: Option<RecvStream>,
+    received: BytesMut,
+}
+
+impl Connection {
+    /// `certificates` is a directory that `orrery certs` has filled, for mutual TLS.
+    pub(crate) async fn open(
+        address: SocketAddr,
+        certificates: Option<&Path>,
+    ) -> anyhow::Result<Connection> {
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        let (scheme, sender) = match certificates {
+            None => (Scheme::HTTP, speak(socket).await?),
+            Some(directory) => {
+                let socket = tls(directory)?.connect(address.ip().into(), socket).await?;
+                (Scheme::HTTPS, speak(socket).await?)
+            }
+        };
+        Ok(Connection { sender, scheme, authority: address.to_string().parse()? })
+    }
+
+    /// Begins a call of a method such as `/etcdserverpb.KV/Put`.
+    pub(crate) async fn begin(&self, method: &'static str) -> anyhow::Result<Call> {
+        let uri = Uri::builder().scheme(self.scheme.clone()).authority(self.authority.clone());
+        let request = Request::post(uri.path_and_query(PathAndQuery::from_static(method)).build()?)
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
+            .header(TE, HeaderValue::from_static("trailers"));
+        let mut sender = self.sender.clone().ready().await?;
+        let (response, requests) = sender.send_request(request.body(())?, false)?;
+        Ok(Call { requests, response, body: None, received: BytesMut::new() })
+    }
+
+    /// Begins a call that has one request.
+    pub(crate) async fn ask(
+        &self,
+        method: &'static str,
+        request: &impl Message,
+    ) -> anyhow::Result<Call> {
+        let mut call = self.begin(method).await?;
+        call.requests.send_data(framed(request)?, true)?;
+        Ok(call)
+    }
+
+    /// A call with one request and one answer. A status other than OK is an error with its message.
+    pub(crate) async fn unary<T: Message + Default>(
+        &self,
+        method: &'static str,
+        request: &impl Message,
+    ) -> anyhow::Result<T> {
+        let mut call = self.ask(method, request).await?;
+        let answer = call.answer().await?;
+        ensure!(call.next::<()>().await?.is_none(), "{method} has answered twice");
+        Ok(answer)
+    }
+}
+
+impl Call {
+    /// Sends one more request of a stream.
+    pub(crate) fn send(&mut self, request: &impl Message) -> anyhow::Result<()> {
+        Ok(self.requests.send_data(framed(request)?, false)?)
+    }
+
+    /// The next answer; the end of the call is an error.
+    pub(crate) async fn answer<T: Message + Default>(&mut self) -> anyhow::Result<T> {
+        self.next().await?.context("the call has ended without an answer")
+    }
+
+    /// The next answer; `None` if the call has ended with the status OK.
+    pub(crate) async fn next<T: Message + Default>(&mut self) -> anyhow::Result<Option<T>> {
+        let body = match &mut self.body {
+            Some(body) => body,
+            None => {
+                let (head, body) = (&mut self.response).await?.into_parts();
+                if head.headers.contains_key("grpc-status") {
+                    return check_status(&head.headers).map(|()| None);
+                }
+                self.body.insert(body)
+            }
+        };
+        loop {
+            if let Some(message) = take_message(&mut self.received) {
+                return Ok(Some(T::decode(message)?));
+            }
+            let Some(data) = body.data().await.transpose()? else {
+                check_status(&body.trailers().await?.unwrap_or_default())?;
+                ensure!(self.received.is_empty(), "the call has ended within a message");
+                return Ok(None);
+            };
+            body.flow_control().release_capacity(data.len())?;
+            self.received.extend_from_slice(&data);
+        }
+    }
+}
+
+async fn speak(
+    socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<SendRequest<Bytes>, h2::Error> {
+    let (sender, connection) = Builder::new()
+        .initial_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .handshake(socket)
+        .await?;
+    // Its calls report how it ends.
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+fn tls(directory: &Path) -> anyhow::Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(directory.join("ca.crt"))?)?;
+    let shown = CertificateDer::from_pem_file(directory.join("etcdclient.crt"))?;
+    let key = PrivateKeyDer::from_pem_file(directory.join("etcdclient.key"))?;
+    let config = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into());
+    let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+    let mut config = config.with_client_auth_cert(vec![shown], key)?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+fn framed(message: &impl Message) -> anyhow::Result<Bytes> {
+    let length = message.encoded_len();
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
+    frame.put_u8(0);
+    frame.put_u32(length.try_into()?);
+    message.encode(&mut frame)?;
+    Ok(frame.into())
+}
+
+/// Takes the first message if it is complete, and otherwise makes room for it.
+fn take_message(received: &mut BytesMut) -> Option<Bytes> {
+    let end = PREFIX_BYTES + received.get(1..PREFIX_BYTES)?.get_u32() as usize;
+    received.reserve(end.saturating_sub(received.len()));
+    (received.len() >= end).then(|| received.split_to(end).freeze().slice(PREFIX_BYTES..))
+}
+
+fn check_status(headers: &HeaderMap) -> anyhow::Result<()> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    match text("grpc-status") {
+        Some("0") => Ok(()),
+        Some(code) => {
+            bail!("status {code}: {}", text("grpc-message").unwrap_or("").replace("%20", " "))
+        }
+        None => bail!("the call has ended without a status"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_found_however_they_are_cut() {
+        let sent = ["first", "", "third"].map(str::to_owned);
+        let wire = sent.each_ref().map(|text| framed(text).unwrap()).concat();
+        for size in 1..=wire.len() {
+            let (mut received, mut found) = (BytesMut::new(), Vec::new());
+            for part in wire.chunks(size) {
+                received.extend_from_slice(part);
+                while let Some(message) = take_message(&mut received) {
+                    found.push(String::decode(message).unwrap());
+                }
+            }
+            assert_eq!(found, sent, "in parts of {size}");
+        }
+    }
+
+    #[test]
+    fn only_the_status_ok_is_a_success() {
+        let mut headers = HeaderMap::new();
+        assert!(check_status(&headers).is_err());
+        headers.insert("grpc-status", HeaderValue::from(0));
+        assert!(check_status(&headers).is_ok());
+        headers.insert("grpc-status", HeaderValue::from(14));
+        headers.insert("grpc-message", HeaderValue::from_static("no%20leader"));
+        assert_eq!(check_status(&headers).unwrap_err().to_string(), "status 14: no leader");
+    }
+}

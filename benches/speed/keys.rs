@@ -1,0 +1,250 @@
+//! Numbered keys under a prefix, and the requests that rows make about them. Answers are checked,
+//! so that a server can't be fast by doing less.
+
+use std::{cell::Cell, sync::LazyLock};
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use rand::{RngCore, SeedableRng, rngs::StdRng};
+
+use crate::{connection::Connection, load, stage::Run};
+use base::proto::etcdserverpb::{
+    CompactionRequest, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest,
+    RangeResponse, RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,
+    compare::{CompareTarget, TargetUnion},
+    request_op::Request,
+    response_op::Response,
+};
+
+pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
+/// Keys in a page of a list, as kubectl asks for them.
+pub(crate) const PAGE_KEYS: i64 = 500;
+
+/// What a transaction that fills the store may hold: less than etcd allows.
+const FILL_KEYS: usize = 100;
+const FILL_BYTES: usize = 512 << 10;
+
+/// A prime above any count. Multiplying by it visits every key once, and not in their order.
+const SCATTER: usize = 2_654_435_761;
+
+/// Values are parts of this, which can't be compressed.
+static NOISE: LazyLock<&[u8]> = LazyLock::new(|| {
+    let noise = vec![0; 8 << 20].leak();
+    StdRng::seed_from_u64(1).fill_bytes(noise);
+    noise
+});
+
+#[derive(Clone, Copy)]
+pub(crate) struct Keys {
+    /// Ends with a slash; a key has ten digits after it.
+    pub(crate) prefix: &'static str,
+    pub(crate) count: usize,
+    pub(crate) value_bytes: usize,
+}
+
+impl Keys {
+    /// Keys of 16 bytes with values of 256.
+    pub(crate) fn small(count: usize) -> Keys {
+        Keys { prefix: "/keys/", count, value_bytes: 256 }
+    }
+
+    /// Keys of 64 bytes.
+    pub(crate) fn pods(count: usize, value_bytes: usize) -> Keys {
+        let prefix = "/registry/pods/a-namespace-with-a-rather-long-name-01/";
+        Keys { prefix, count, value_bytes }
+    }
+
+    /// Numbers beyond the count begin again.
+    fn key(self, number: usize) -> Bytes {
+        format!("{}{:010}", self.prefix, number % self.count * SCATTER % self.count).into()
+    }
+
+    pub(crate) fn put_request(self, number: usize) -> PutRequest {
+        let from = number * SCATTER % (NOISE.len() - self.value_bytes);
+        let value = Bytes::from_static(&NOISE[from..from + self.value_bytes]);
+        PutRequest { key: self.key(number), value, ..PutRequest::default() }
+    }
+
+    /// A linearizable read of one key.
+    pub(crate) fn one(self, number: usize) -> RangeRequest {
+        RangeRequest { key: self.key(number), ..RangeRequest::default() }
+    }
+
+    /// A linearizable read of all keys.
+    pub(crate) fn all(self) -> RangeRequest {
+        let range_end = format!("{}~", self.prefix).into();
+        RangeRequest { key: self.prefix.into(), range_end, ..RangeRequest::default() }
+    }
+
+    pub(crate) async fn put(self, run: &Run, number: usize) -> anyhow::Result<()> {
+        run.connection(number).unary(PUT, &self.put_request(number)).await
+    }
+
+    /// Reads a key, which must be there.
+    pub(crate) async fn get(self, from: &Connection, request: RangeRequest) -> anyhow::Result<()> {
+        let RangeResponse { kvs, .. } = from.unary(RANGE, &request).await?;
+        ensure!(kvs.len() == 1 && kvs[0].value.len() == self.value_bytes, "a key is missing");
+        Ok(())
+    }
+
+    fn filled_at_once(self) -> usize {
+        (FILL_BYTES / self.value_bytes).clamp(1, FILL_KEYS)
+    }
+
+    /// Writes every key, and waits until all members have them. Returns the revisions that it made.
+    pub(crate) async fn fill(self, run: &Run) -> anyhow::Result<Vec<i64>> {
+        let at_once = self.filled_at_once();
+        let revisions = load::each(self.count.div_ceil(at_once), 8, async |part| {
+            let numbers = part * at_once..self.count.min((part + 1) * at_once);
+            let puts = numbers.map(|number| Request::RequestPut(self.put_request(number)));
+            let txn = TxnRequest { success: puts.map(operation).collect(), ..Default::default() };
+            let answer: TxnResponse = run.connection(part).unary(TXN, &txn).await?;
+            Ok(answer.header.context("no header")?.revision)
+        });
+        let revisions = revisions.await?;
+        for member in run.cluster.indices() {
+            self.get(run.connection(member), self.one(0)).await?;
+        }
+        Ok(revisions)
+    }
+
+    /// Reads all keys at one revision, page by page if the request has a limit.
+    pub(crate) async fn list(
+        self,
+        from: &Connection,
+        mut request: RangeRequest,
+    ) -> anyhow::Result<()> {
+        let mut left = self.count;
+        loop {
+            let page: RangeResponse = from.unary(RANGE, &request).await?;
+            ensure!(page.count == left as i64, "{} keys were counted, not {left}", page.count);
+            left -= page.kvs.len();
+            let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
+            request.key = [&last.key[..], &[0]].concat().into();
+            if request.revision == 0 {
+                request.revision = page.header.context("no header")?.revision;
+            }
+        }
+        ensure!(left == 0 || request.count_only, "{left} keys were not listed");
+        Ok(())
+    }
+
+    /// Reads all keys by `RangeStream`.
+    pub(crate) async fn stream(self, from: &Connection) -> anyhow::Result<()> {
+        let mut call = from.ask("/etcdserverpb.KV/RangeStream", &self.all()).await?;
+        let mut listed = 0;
+        while let Some(RangeStreamResponse { range_response }) = call.next().await? {
+            listed += range_response.map_or(0, |part| part.kvs.len());
+        }
+        ensure!(listed == self.count, "{listed} of {} keys were listed", self.count);
+        Ok(())
+    }
+
+    /// Deletes all keys with one request.
+    pub(crate) async fn delete(self, run: &Run) -> anyhow::Result<()> {
+        let RangeRequest { key, range_end, .. } = self.all();
+        let request = DeleteRangeRequest { key, range_end, prev_kv: false };
+        let DeleteRangeResponse { deleted, .. } =
+            run.connection(0).unary("/etcdserverpb.KV/DeleteRange", &request).await?;
+        ensure!(deleted == self.count as i64, "{deleted} of {} keys were deleted", self.count);
+        Ok(())
+    }
+}
+
+/// Keys as kube-apiserver changes them: only if they are as it last saw them.
+pub(crate) struct Objects {
+    pub(crate) keys: Keys,
+    /// When each was last changed; 0 if it does not exist.
+    revisions: Vec<Cell<i64>>,
+}
+
+impl Objects {
+    /// None of them exists yet.
+    pub(crate) fn absent(keys: Keys) -> Objects {
+        Objects { keys, revisions: vec![Cell::new(0); keys.count] }
+    }
+
+    pub(crate) async fn create(keys: Keys, run: &Run) -> anyhow::Result<Objects> {
+        let parts = keys.fill(run).await?;
+        let revision = |number| Cell::new(parts[number / keys.filled_at_once()]);
+        Ok(Objects { keys, revisions: (0..keys.count).map(revision).collect() })
+    }
+
+    /// Creates or updates one. A conflict is an error, after which the next try can succeed.
+    pub(crate) async fn write(&self, run: &Run, number: usize) -> anyhow::Result<()> {
+        self.change(run, number, Request::RequestPut(self.keys.put_request(number))).await
+    }
+
+    pub(crate) async fn delete(&self, run: &Run, number: usize) -> anyhow::Result<()> {
+        let delete = DeleteRangeRequest { key: self.keys.key(number), ..Default::default() };
+        self.change(run, number, Request::RequestDeleteRange(delete)).await?;
+        self.revisions[number % self.keys.count].set(0);
+        Ok(())
+    }
+
+    async fn change(&self, run: &Run, number: usize, change: Request) -> anyhow::Result<()> {
+        let (known, read) = (&self.revisions[number % self.keys.count], self.keys.one(number));
+        let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(known.get()));
+        let txn = guarded(read, unchanged, change);
+        let mut answer: TxnResponse = run.connection(number).unary(TXN, &txn).await?;
+        known.set(match answer.responses.pop().and_then(|only| only.response) {
+            Some(Response::ResponseRange(read)) => read.kvs.first().map_or(0, |kv| kv.mod_revision),
+            Some(_) | None => answer.header.context("no header")?.revision,
+        });
+        ensure!(answer.succeeded, "an object has been changed by somebody else");
+        Ok(())
+    }
+}
+
+/// Compacts all history as kube-apiserver does the first time, which notes it in a key before.
+/// Returns when the member that was asked has removed it.
+pub(crate) async fn compact(run: &Run) -> anyhow::Result<()> {
+    let key = Bytes::from_static(b"compact_rev_key");
+    let note = PutRequest { key: key.clone(), value: "0".into(), ..Default::default() };
+    let read = RangeRequest { key, ..Default::default() };
+    let is_first = (CompareTarget::Version, TargetUnion::Version(0));
+    let txn = guarded(read, is_first, Request::RequestPut(note));
+    let noted: TxnResponse = run.connection(0).unary(TXN, &txn).await?;
+    let revision = noted.header.context("no header")?.revision;
+    let request = CompactionRequest { revision, physical: true };
+    run.connection(0).unary("/etcdserverpb.KV/Compact", &request).await
+}
+
+/// Changes a key if it is as expected, and reads it otherwise.
+fn guarded(
+    read: RangeRequest,
+    (target, expected): (CompareTarget, TargetUnion),
+    change: Request,
+) -> TxnRequest {
+    let (key, target, target_union) = (read.key.clone(), target.into(), Some(expected));
+    TxnRequest {
+        compare: vec![Compare { key, target, target_union, ..Compare::default() }],
+        success: vec![operation(change)],
+        failure: vec![operation(Request::RequestRange(read))],
+    }
+}
+
+fn operation(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn keys_are_distinct_scattered_and_as_long_as_the_titles_say() {
+        for (keys, bytes) in [(Keys::small(1000), 16), (Keys::pods(1024, 1), 64)] {
+            let all: Vec<Bytes> = (0..keys.count).map(|number| keys.key(number)).collect();
+            let range = keys.all().key..keys.all().range_end;
+            assert!(all.iter().all(|key| key.len() == bytes && range.contains(key)));
+            assert!(!all.is_sorted());
+            assert_eq!(BTreeSet::from_iter(all).len(), keys.count);
+        }
+    }
+}

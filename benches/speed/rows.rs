@@ -1,0 +1,240 @@
+//! Everything that is measured. Clusters have three members unless a title says otherwise.
+
+mod benchmark;
+mod disk;
+mod lists;
+mod neighbours;
+mod requests;
+mod scenes;
+mod sizes;
+mod streams;
+
+use clap::{
+    ValueEnum,
+    builder::{PossibleValue, PossibleValuesParser},
+};
+use futures::future::LocalBoxFuture;
+
+use crate::{figure::Figure, stage::Stage};
+use testkit::members::Setup;
+
+/// What one turn of one server gives.
+type Figures = anyhow::Result<Vec<Figure>>;
+
+/// How long a row takes with all its rounds, roughly.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(crate) enum Length {
+    Seconds,
+    Minutes,
+    Hours,
+}
+
+pub(crate) struct Row {
+    pub(crate) name: &'static str,
+    pub(crate) title: &'static str,
+    pub(crate) length: Length,
+    /// Whether the other server has turns, too.
+    pub(crate) is_compared: bool,
+    pub(crate) measure: fn(&Stage) -> LocalBoxFuture<'_, Figures>,
+}
+
+/// The rows as the command line takes and lists them.
+pub(crate) fn names() -> PossibleValuesParser {
+    PossibleValuesParser::new(ROWS.iter().map(|row| PossibleValue::new(row.name).help(row.title)))
+}
+
+pub(crate) const ROWS: &[Row] = &[
+    Row {
+        name: "put",
+        title: "1,000 clients on 100 connections put 16 + 256 B to 100,000 keys",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::put(stage, Setup::new(3))),
+    },
+    Row {
+        name: "put-tls",
+        title: "As `put`, with mutual TLS",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::put(stage, Setup::secure(3))),
+    },
+    Row {
+        name: "put-alone",
+        title: "One client puts, to each member in turn",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::put_alone(stage)),
+    },
+    Row {
+        name: "txn",
+        title: "256 clients on 64 connections update 1 KiB as kube-apiserver does",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::txn(stage, Setup::new(3))),
+    },
+    Row {
+        name: "txn-tls",
+        title: "As `txn`, with mutual TLS",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::txn(stage, Setup::secure(3))),
+    },
+    Row {
+        name: "txn-paced",
+        title: "As `txn`, but 1,000 a second, by the clock",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::txn_paced(stage)),
+    },
+    Row {
+        name: "get",
+        title: "1,000 clients on 100 connections get one of 10,000 keys",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::get(stage, Setup::new(3))),
+    },
+    Row {
+        name: "get-tls",
+        title: "As `get`, with mutual TLS",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::get(stage, Setup::secure(3))),
+    },
+    Row {
+        name: "benchmark",
+        title: "etcd's own tool puts and gets, with 1,000 clients on 100 connections",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(benchmark::measure(stage)),
+    },
+    Row {
+        name: "list",
+        title: "One client lists 10,000 keys of 1 KiB",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(lists::short(stage)),
+    },
+    Row {
+        name: "list-long",
+        title: "One client lists 200,000 keys of 256 B in pages of 500",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(lists::long(stage)),
+    },
+    Row {
+        name: "watch",
+        title: "100 streams with 100 watchers each watch one key",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(streams::watch(stage)),
+    },
+    Row {
+        name: "keep-alive",
+        title: "200 clients renew a lease each",
+        length: Length::Seconds,
+        is_compared: true,
+        measure: |stage| Box::pin(streams::keep_alive(stage)),
+    },
+    Row {
+        name: "expiry",
+        title: "20,000 leases with a key each end within one second",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(streams::expiry(stage)),
+    },
+    Row {
+        name: "disk",
+        title: "What each of 200,000 puts writes at full load, until the members have stopped",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(disk::full_load(stage)),
+    },
+    Row {
+        name: "disk-idle",
+        title: "What a put writes at 2 a second for two minutes, until the members have stopped",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(disk::trickle(stage)),
+    },
+    Row {
+        name: "keys-1m",
+        title: "1 million keys of 64 + 256 B",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(sizes::million(stage)),
+    },
+    Row {
+        name: "keys-10m",
+        title: "10 million keys of 64 + 256 B, and what requests cost against 10,000 keys",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(sizes::ten_million(stage)),
+    },
+    Row {
+        name: "keys-50m",
+        title: "50 million keys of 64 + 256 B on one member; without etcd",
+        length: Length::Hours,
+        is_compared: false,
+        measure: |stage| Box::pin(sizes::fifty_million(stage)),
+    },
+    Row {
+        name: "members",
+        title: "What requests cost with 5 members against 3",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(sizes::members(stage)),
+    },
+    Row {
+        name: "values",
+        title: "64 clients put and get values of 64 B to 256 KiB",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(sizes::values(stage)),
+    },
+    Row {
+        name: "beside-compaction",
+        title: "500 puts a second while 1 million versions are compacted",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(neighbours::compaction(stage)),
+    },
+    Row {
+        name: "beside-refill",
+        title: "500 puts a second while 300,000 keys are deleted, compacted and written again",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(neighbours::refill(stage)),
+    },
+    Row {
+        name: "beside-lists",
+        title: "500 puts a second while 20 clients stream 10,000 keys of 10 KiB",
+        length: Length::Minutes,
+        is_compared: true,
+        measure: |stage| Box::pin(neighbours::lists(stage)),
+    },
+    Row {
+        name: "heartbeat",
+        title: "130,000 nodes renew their Lease every 10 s for ten minutes, on all cores. GKE \
+                has published 13,000 a second, on Spanner",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(scenes::heartbeat(stage)),
+    },
+    Row {
+        name: "cliff",
+        title: "10,000 nodes; pods of 50 KB fill 1 GiB, then half are deleted, on all cores. \
+                NVIDIA has published that 100,000 nodes and 203,000 such pods filled EKS, which \
+                then refused even deletions",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(scenes::cliff(stage)),
+    },
+    Row {
+        name: "api-server",
+        title: "150,000 pods of 10 KB are streamed beside 1,000 writes a second, on all cores. \
+                EKS has published an objective of 30 s for a list and 1 s for a write",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(scenes::api_server(stage)),
+    },
+];

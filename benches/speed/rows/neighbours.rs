@@ -1,0 +1,72 @@
+//! What one client's heavy work does to the latency of the others' puts.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Figures;
+use crate::{
+    connection::Connection,
+    figure::{Figure, Target, Unit},
+    keys::{self, Keys},
+    load,
+    stage::{Run, Stage},
+};
+use testkit::members::Setup;
+
+const PUTS_PER_SECOND: usize = 500;
+
+/// How long members are left alone after they were filled, and how long quiet puts are measured.
+const QUIET: Duration = Duration::from_secs(5);
+
+pub(super) async fn compaction(stage: &Stage) -> Figures {
+    let run = stage.start(Setup::new(3), 12).await?;
+    for _ in 0..11 {
+        Keys::pods(stage.count(100_000), 256).fill(&run).await?;
+    }
+    beside(stage, &run, keys::compact(&run)).await
+}
+
+pub(super) async fn refill(stage: &Stage) -> Figures {
+    let (run, keys) =
+        (stage.start(Setup::new(3), 12).await?, Keys::pods(stage.count(300_000), 256));
+    keys.fill(&run).await?;
+    let work = async {
+        keys.delete(&run).await?;
+        keys::compact(&run).await?;
+        keys.fill(&run).await
+    };
+    beside(stage, &run, work).await
+}
+
+pub(super) async fn lists(stage: &Stage) -> Figures {
+    let run = stage.start(Setup::new(3), 12).await?;
+    let keys = Keys::pods(stage.count(10_000), 10 << 10);
+    keys.fill(&run).await?;
+    // On connections of their own, or puts would wait behind their bytes whatever the server does.
+    let list = async |number| {
+        keys.stream(&Connection::open(run.cluster.client_address(number % 3), None).await?).await
+    };
+    beside(stage, &run, load::each(20, 20, list)).await
+}
+
+async fn beside<T>(
+    stage: &Stage,
+    run: &Run,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> Figures {
+    let put = async |number| Keys::small(1000).put(run, number).await;
+    sleep(stage.time(QUIET)).await;
+    let (mut quiet, ()) = load::paced(PUTS_PER_SECOND, sleep(stage.time(QUIET)), &put).await;
+    let (mut busy, worked) = load::paced(PUTS_PER_SECOND, work, &put).await;
+    worked?;
+    let (quiet_p99, busy_p99) = (quiet.latency(0.99), busy.latency(0.99));
+    Ok(vec![
+        Figure::new("p99, quiet", Unit::Seconds, quiet_p99),
+        Figure::new("p99, meanwhile", Unit::Seconds, busy_p99),
+        Figure::new("times as much", Unit::Count, busy_p99 / quiet_p99).aim(Target::AtMost(2.0)),
+        Figure::new("failed", Unit::Count, (quiet.failed + busy.failed) as f64)
+            .aim(Target::AtMost(0.0)),
+        Figure::new("the work takes", Unit::Seconds, busy.took.as_secs_f64()),
+    ])
+}

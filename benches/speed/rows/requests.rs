@@ -1,0 +1,79 @@
+//! Puts, transactions and gets of single keys.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Figures;
+use crate::{
+    figure::{Figure, Target},
+    keys::{Keys, Objects},
+    load,
+    stage::{Cost, Stage},
+};
+use base::proto::etcdserverpb::RangeRequest;
+use testkit::members::Setup;
+
+/// kube-apiserver opens a connection for each kind of object.
+pub(super) const API_SERVER_CONNECTIONS: usize = 64;
+
+pub(super) const TXN_CLIENTS: usize = 256;
+
+/// Objects of which no two of [`TXN_CLIENTS`] update the same.
+pub(super) fn txn_keys(stage: &Stage) -> Keys {
+    let count = 40 * stage.count(TXN_CLIENTS);
+    Keys { prefix: "/registry/configmaps/default/", count, value_bytes: 1024 }
+}
+
+pub(super) async fn put(stage: &Stage, setup: Setup) -> Figures {
+    let (run, keys) = (stage.start(setup, 100).await?, Keys::small(100_000));
+    let cost = run.at_full_load(1000, async |number| keys.put(&run, number).await).await?;
+    Ok(aimed(cost, 2.0, 0.45))
+}
+
+pub(super) async fn put_alone(stage: &Stage) -> Figures {
+    let mut figures = Vec::new();
+    for (part, members, latency) in [("3 members", 3, 0.7), ("1 member", 1, 0.8)] {
+        let (run, keys) = (stage.start(Setup::new(members), members).await?, Keys::small(100_000));
+        let mut cost = run.at_full_load(1, async |number| keys.put(&run, number).await).await?;
+        cost.p50.target = Some(Target::RatioAtMost(latency));
+        figures.extend(cost.figures().into_iter().map(|figure| figure.of(part)));
+    }
+    Ok(figures)
+}
+
+pub(super) async fn txn(stage: &Stage, setup: Setup) -> Figures {
+    let run = stage.start(setup, API_SERVER_CONNECTIONS).await?;
+    let objects = Objects::create(txn_keys(stage), &run).await?;
+    let update = async |number| objects.write(&run, number).await;
+    Ok(aimed(run.at_full_load(TXN_CLIENTS, update).await?, 2.0, 0.45))
+}
+
+pub(super) async fn txn_paced(stage: &Stage) -> Figures {
+    let run = stage.start(Setup::new(3), API_SERVER_CONNECTIONS).await?;
+    let objects = Objects::create(txn_keys(stage), &run).await?;
+    let time = sleep(stage.time(Duration::from_secs(5)));
+    let load = load::paced(1000, time, async |number| objects.write(&run, number).await);
+    let cost = run.cost(async { Ok(load.await.0) }).await?;
+    Ok([vec![cost.failed.clone()], cost.figures()].concat())
+}
+
+pub(super) async fn get(stage: &Stage, setup: Setup) -> Figures {
+    let (run, keys) = (stage.start(setup, 100).await?, Keys::small(stage.count(10_000)));
+    keys.fill(&run).await?;
+    let mut figures = Vec::new();
+    for (part, serializable) in [("linearizable", false), ("serializable", true)] {
+        let request = |number| RangeRequest { serializable, ..keys.one(number) };
+        let get = async |number| keys.get(run.connection(number), request(number)).await;
+        let cost = run.at_full_load(1000, get).await?;
+        figures.extend(aimed(cost, 1.6, 0.6).into_iter().map(|figure| figure.of(part)));
+    }
+    Ok(figures)
+}
+
+/// The figures, with the ratios that throughput and processor time should reach.
+fn aimed(mut cost: Cost, throughput: f64, processor: f64) -> Vec<Figure> {
+    cost.throughput.target = Some(Target::RatioAtLeast(throughput));
+    cost.processor.target = Some(Target::RatioAtMost(processor));
+    cost.figures()
+}

@@ -1,0 +1,147 @@
+//! Watches and leases.
+
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use futures::{future::try_join_all, lock::Mutex};
+use prost::Message;
+
+use super::Figures;
+use crate::{
+    connection::{Call, Connection},
+    figure::{Figure, Target, Unit},
+    keys::{Keys, PUT},
+    load,
+    stage::Stage,
+};
+use base::proto::{
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+        PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
+    },
+    mvccpb::Event,
+};
+use testkit::{members::Setup, statistics::quantile};
+
+/// A `WatchResponse` whose events are not decoded, which would make the generator the limit.
+#[derive(Message)]
+struct Watched {
+    #[prost(bool, tag = "4")]
+    canceled: bool,
+    #[prost(bytes = "bytes", repeated, tag = "11")]
+    events: Vec<Bytes>,
+}
+
+pub(super) async fn watch(stage: &Stage) -> Figures {
+    let (streams, watchers, puts) = (stage.count(100), 100, stage.count(50));
+    let (run, key) = (stage.start(Setup::new(3), 12).await?, Keys::small(1));
+    key.fill(&run).await?;
+    let memory = run.resident_bytes();
+    let open = async |number| watching(run.connection(number), key, watchers).await;
+    let mut calls = load::each(streams, 1, open).await?;
+    let memory = (run.resident_bytes() - memory) / (streams * watchers) as f64;
+
+    let (begun, processor) = (Instant::now(), run.processor_seconds()?);
+    let receive = async |call: &mut Call| {
+        let mut received = 0;
+        while received < watchers * puts {
+            received += events(call).await?.len();
+        }
+        anyhow::Ok(())
+    };
+    let write = load::each(puts, 1, async |number| key.put(&run, number).await);
+    tokio::try_join!(write, try_join_all(calls.iter_mut().map(receive)))?;
+    let (took, processor) = (begun.elapsed(), run.processor_seconds()? - processor);
+    let deliveries = (streams * watchers * puts) as f64;
+    Ok(vec![
+        Figure::new("deliveries per second", Unit::Count, deliveries / took.as_secs_f64()),
+        Figure::new("per processor second", Unit::Count, deliveries / processor)
+            .aim(Target::RatioAtLeast(3.0)),
+        Figure::new("memory per watcher", Unit::Bytes, memory).aim(Target::RatioAtMost(0.5)),
+    ])
+}
+
+pub(super) async fn keep_alive(stage: &Stage) -> Figures {
+    const CLIENTS: usize = 200;
+    let run = stage.start(Setup::new(3), 21).await?;
+    let clients = load::each(stage.count(CLIENTS), 16, async |number| {
+        let connection = run.connection(number);
+        let call = connection.begin("/etcdserverpb.Lease/LeaseKeepAlive").await?;
+        Ok((grant(connection, 600).await?, Mutex::new(call)))
+    });
+    let clients = clients.await?;
+    let renew = async |number: usize| {
+        let (id, call) = &clients[number % clients.len()];
+        let mut call = call.lock().await;
+        call.send(&LeaseKeepAliveRequest { id: *id })?;
+        ensure!(call.answer::<LeaseKeepAliveResponse>().await?.ttl > 0, "a lease has ended");
+        Ok(())
+    };
+    let mut cost = run.at_full_load(CLIENTS, renew).await?;
+    cost.throughput.target = Some(Target::RatioAtLeast(2.0));
+    Ok(cost.figures())
+}
+
+/// A lease is late from when its time has passed since it was asked for, until a watcher hears that
+/// its key is gone. So the time of the grant itself counts, too, and few are under way at once.
+pub(super) async fn expiry(stage: &Stage) -> Figures {
+    let (run, keys) = (stage.start(Setup::new(3), 3).await?, Keys::small(stage.count(20_000)));
+    // Time to grant them all; the last must still have the shortest time that a lease can have.
+    let end = Instant::now() + Duration::from_millis(5000 + keys.count as u64 * 3 / 4);
+    let ends = load::each(keys.count, 32, async |number| {
+        let (connection, asked) = (run.connection(number), Instant::now());
+        let seconds = end.saturating_duration_since(asked).as_secs();
+        ensure!(seconds >= 2, "only {number} leases could be granted in time");
+        let lease = grant(connection, seconds).await?;
+        let put = PutRequest { lease, ..keys.put_request(number) };
+        connection.unary::<()>(PUT, &put).await?;
+        Ok((put.key, asked + Duration::from_secs(seconds)))
+    });
+    let mut ends: HashMap<Bytes, Instant> = ends.await?.into_iter().collect();
+    // The member must have all puts, or the watcher would hear of them.
+    keys.get(run.connection(0), keys.one(0)).await?;
+    let (mut call, mut late) = (watching(run.connection(0), keys, 1).await?, Vec::new());
+    while !ends.is_empty() {
+        for event in events(&mut call).await? {
+            let end = Event::decode(event)?.kv.and_then(|kv| ends.remove(&kv.key));
+            let by = Instant::now().checked_duration_since(end.context("an unexpected event")?);
+            late.push(by.context("a lease has ended early")?.as_secs_f64());
+        }
+    }
+    Ok(vec![
+        Figure::new("late, p50", Unit::Seconds, quantile(&mut late, 0.5)),
+        Figure::new("late, p99", Unit::Seconds, quantile(&mut late, 0.99)).aim(Target::AtMost(0.1)),
+    ])
+}
+
+/// Returns the lease's id.
+async fn grant(connection: &Connection, seconds: u64) -> anyhow::Result<i64> {
+    let request = LeaseGrantRequest { ttl: seconds.try_into()?, id: 0 };
+    let LeaseGrantResponse { id, .. } =
+        connection.unary("/etcdserverpb.Lease/LeaseGrant", &request).await?;
+    Ok(id)
+}
+
+/// A stream with this many watchers of all these keys.
+async fn watching(connection: &Connection, keys: Keys, watchers: usize) -> anyhow::Result<Call> {
+    let RangeRequest { key, range_end, .. } = keys.all();
+    let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut call = connection.begin("/etcdserverpb.Watch/Watch").await?;
+    (0..watchers).try_for_each(|_| call.send(&request))?;
+    for _ in 0..watchers {
+        ensure!(events(&mut call).await?.is_empty(), "an event before all watchers were created");
+    }
+    Ok(call)
+}
+
+/// The encoded events of the next answer.
+async fn events(call: &mut Call) -> anyhow::Result<Vec<Bytes>> {
+    let Watched { canceled, events } = call.answer().await?;
+    ensure!(!canceled, "a watcher was canceled");
+    Ok(events)
+}
