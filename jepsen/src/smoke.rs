@@ -72,7 +72,7 @@ pub enum Broken {
     Clients,
 }
 
-pub const CONTROLS: [Control; 8] = [
+pub const CONTROLS: [Control; 9] = [
     Control {
         what: "nothing is synced",
         how: Broken::WithoutSyncing,
@@ -106,6 +106,11 @@ pub const CONTROLS: [Control; 8] = [
     Control {
         what: "a revision is used twice",
         how: Broken::Failpoint("revision-reused=return"),
+        smoke: smoke(Workload::Mix, Nemesis::None, 8),
+    },
+    Control {
+        what: "deleted keys are still counted",
+        how: Broken::Failpoint("deletions-not-counted=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {

@@ -4,6 +4,7 @@ pub mod compaction;
 pub mod transfer;
 pub mod txn;
 
+mod count;
 mod edit;
 mod hash;
 mod head;

@@ -3,6 +3,7 @@
 pub mod tables;
 
 mod batch;
+mod census;
 mod cursor;
 mod directory;
 mod engine;
@@ -34,6 +35,7 @@ use engine::{Engine, Generation};
 use tables::Table;
 
 pub use batch::Batch;
+pub use census::{Census, Fences, KeyChange, Part};
 pub use cursor::{Cursor, End};
 pub use lookups::{Lookups, Neighbours};
 pub use observe::observe_writes;
@@ -126,6 +128,9 @@ pub trait Rows {
     fn cursor(&self, table: Table) -> Cursor<'_> {
         self.cursor_to(table, End::OfTable)
     }
+
+    /// What is known of the number of user keys; `None` where rows may have changes that it lacks.
+    fn census(&self) -> Option<&Census>;
 }
 
 impl Storage {

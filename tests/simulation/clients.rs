@@ -186,7 +186,10 @@ pub(crate) async fn work(shared: Shared, client: usize, seed: u64) {
                 let fresh = Freshness::Linearizable;
                 shared.read(member, range(key, everything), fresh).await.is_some()
             }
-            _ => shared.read(member, range("a", "f"), Freshness::Any).await.is_some(),
+            _ => {
+                let page = RangeRequest { limit: number % 3, ..range("a", "f") };
+                shared.read(member, page, Freshness::Any).await.is_some()
+            }
         };
         if !fine || random.random_bool(0.05) {
             member = random.random_range(0..MEMBERS);

@@ -234,3 +234,11 @@ fn a_lost_write_that_is_proposed_again_at_once_is_found() {
     fail::cfg("lost-proposals-repeated", "return").unwrap();
     check_found(Broken::Not, 100);
 }
+
+/// Run alone, as the one before.
+#[test]
+#[ignore = "breaks what the others test"]
+fn a_count_that_misses_deletions_is_found() {
+    fail::cfg("deletions-not-counted", "return").unwrap();
+    check_found(Broken::Not, 20);
+}

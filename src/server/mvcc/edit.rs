@@ -7,7 +7,7 @@ use super::{
     index::{self, Version},
 };
 use crate::storage::{
-    Batch, Error, Rows,
+    Batch, Error, KeyChange, Rows,
     tables::{self, Table, VersionRow},
 };
 use base::{
@@ -66,6 +66,9 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
             Some(previous) => (previous.create_revision, previous.version + 1),
             None => (at.main, 1),
         };
+        if previous.is_none() {
+            self.batch.count(KeyChange { revision: at.main, key: key.clone(), by: 1 });
+        }
         let row = VersionRow::Put { sub: at.sub, create_revision, version, lease };
         self.put_version(&key, row);
         let kv = KeyValue {
@@ -83,6 +86,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     /// Deletes a key, which must exist.
     pub fn delete(&mut self, key: Bytes) {
         let at = self.next();
+        self.batch.count(KeyChange { revision: at.main, key: key.clone(), by: -1 });
         self.put_version(&key, VersionRow::Tombstone { sub: at.sub });
         let row = history::encode_tombstone(key.clone());
         self.batch.put(Table::Revisions, &tables::revision_key(at), row);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Error, Head,
+    count::count,
     index::{self, Live, Version},
 };
 use crate::storage::{self, Caching, Rows};
@@ -89,7 +90,7 @@ impl Pages {
             at: head.readable(request.revision)?,
             found: Vec::new(),
             rest: Rest::Range(of(request)),
-            left: if request.count_only { 0 } else { limit(request).unwrap_or(usize::MAX) },
+            left: limit(request).unwrap_or(usize::MAX),
             more: false,
             count: 0,
             read_at_once: FIRST_READ,
@@ -97,7 +98,10 @@ impl Pages {
         };
         let in_order =
             request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
-        if !in_order && !request.count_only {
+        if request.count_only {
+            pages.count = count(rows, &of(request), pages.at, pages.newest)?;
+            pages.rest = Rest::Nothing;
+        } else if !in_order {
             pages.rest = Rest::Chosen(pages.choose(rows)?, 0);
         }
         Ok(pages)
@@ -141,23 +145,24 @@ impl Pages {
     /// Fills a page with keys of a range, and returns what is left of the range.
     fn walk(&mut self, rows: &dyn Rows, range: &KeyRange, page: &mut Page) -> Result<Rest, Error> {
         let mut live = Live::over(rows, range, self.at)?;
+        let range_end = self.request.range_end.clone();
         while let Some(version) = live.step()? {
-            // Once no more keys are wanted, the rest still count.
+            let rest = || live.key().map(|key| KeyRange::from_wire(key, range_end.clone()));
             if page.is_full() && self.left > 0 {
-                return Ok(Rest::Range(KeyRange::from_wire(
-                    live.key()?,
-                    self.request.range_end.clone(),
-                )));
+                return Ok(Rest::Range(rest()?));
+            }
+            let is_wanted = passes(&self.request, &version);
+            // Keys beyond the limit still count.
+            if is_wanted && self.left == 0 {
+                self.more = true;
+                self.count += count(rows, &rest()?, self.at, self.newest)?;
+                break;
             }
             self.count += 1;
-            if !passes(&self.request, &version) {
+            if !is_wanted {
                 continue;
             }
-            let Some(left) = self.left.checked_sub(1) else {
-                self.more = !self.request.count_only;
-                continue;
-            };
-            self.left = left;
+            self.left -= 1;
             if self.request.keys_only {
                 page.add(version.key_only(live.key()?));
                 continue;

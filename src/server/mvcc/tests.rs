@@ -1,5 +1,6 @@
 //! The key space on its own: histories written as text, and read back.
 
+mod counts;
 mod pages;
 
 use bytes::Bytes;

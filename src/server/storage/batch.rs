@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rocksdb::{DBRawIterator, WriteBatch};
 
 use super::{
-    Caching, Cursor, End, Error, Found, Lookups, Rows, Snapshot,
+    Caching, Census, Cursor, End, Error, Found, KeyChange, Lookups, Rows, Snapshot,
     cursor::Overlay,
     sizes::Counted,
     snapshot,
@@ -18,6 +18,7 @@ use base::types::{LogId, Revision};
 pub struct Batch<'a> {
     snapshot: &'a Snapshot,
     changes: Overlay,
+    key_changes: Vec<KeyChange>,
     searches: RefCell<Searches<'a>>,
 }
 
@@ -40,7 +41,8 @@ struct Search {
 
 impl<'a> Batch<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Batch<'a> {
-        Batch { snapshot, changes: Overlay::new(), searches: RefCell::default() }
+        let (changes, key_changes) = (Overlay::new(), Vec::new());
+        Batch { snapshot, changes, key_changes, searches: RefCell::default() }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: impl Into<Bytes>) {
@@ -49,6 +51,11 @@ impl<'a> Batch<'a> {
 
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.insert(table.key(key), None);
+    }
+
+    /// Records for the [`Census`] that this batch creates or deletes a user key.
+    pub fn count(&mut self, change: KeyChange) {
+        self.key_changes.push(change);
     }
 
     /// Records the newest entry that is applied once this batch is written.
@@ -75,6 +82,7 @@ impl<'a> Batch<'a> {
                 None => batch.delete(key),
             }
         }
+        self.snapshot.generation().census.note(self.key_changes);
         self.snapshot.generation().write_counted(batch, rows)
     }
 
@@ -125,5 +133,9 @@ impl Rows for Batch<'_> {
 
     fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_> {
         Cursor::over(self.snapshot, (table, end), Some(&self.changes))
+    }
+
+    fn census(&self) -> Option<&Census> {
+        None
     }
 }

@@ -17,7 +17,7 @@ use rocksdb::{
 };
 
 use super::{
-    Error, Place, Sizes,
+    Census, Error, Place, Sizes,
     directory::Directory,
     observe::observed,
     sizes::{Account, Counted},
@@ -71,6 +71,7 @@ pub(super) struct Generation {
     files: Files,
     number: u64,
     account: Account,
+    pub(super) census: Census,
     durable: Mutex<Option<LogId>>,
 }
 
@@ -256,7 +257,7 @@ impl Generation {
     fn of(db: DB, path: Option<PathBuf>, number: u64) -> Generation {
         let files = Files { path, retired: AtomicBool::new(false) };
         let (account, durable) = (Account::default(), Mutex::new(None));
-        Generation { db, files, number, account, durable }
+        Generation { db, files, number, account, census: Census::default(), durable }
     }
 
     /// For a generation that was just opened: there is no write-ahead log, so everything that can

@@ -10,7 +10,7 @@ use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
 use self_cell::self_cell;
 
 use super::{
-    Batch, Caching, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
+    Batch, Caching, Census, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
     engine::{Generation, engine_error},
     tables::{self, MetaKey, Table},
 };
@@ -211,5 +211,9 @@ impl Rows for Snapshot {
 
     fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_> {
         Cursor::over(self, (table, end), None)
+    }
+
+    fn census(&self) -> Option<&Census> {
+        Some(&self.generation().census)
     }
 }

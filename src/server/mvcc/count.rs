@@ -1,0 +1,55 @@
+//! Counting the keys of a range: what the census does not know is walked, and told to it.
+
+use bytes::Bytes;
+
+use super::index::Live;
+use crate::storage::{Census, Error, Fences, Part, Rows};
+use base::types::{KeyRange, Revision};
+
+/// How many keys a range had at revision `at`; `head` is the newest revision of `rows`.
+pub(super) fn count(
+    rows: &dyn Rows,
+    range: &KeyRange,
+    at: Revision,
+    head: Revision,
+) -> Result<i64, Error> {
+    let planned = rows.census().and_then(|census| Some((census, census.plan(range, at, head)?)));
+    let Some((census, plan)) = planned else {
+        let (mut live, mut keys) = (Live::over(rows, range, at)?, 0);
+        while live.step()?.is_some() {
+            keys += 1;
+        }
+        return Ok(keys);
+    };
+    let walked = plan.unknown.iter().map(|part| survey(rows, census, part, at, plan.spacing));
+    Ok(plan.known + walked.sum::<Result<i64, Error>>()?)
+}
+
+/// Counts a part by walking it, and sets a fence after every `spacing` keys.
+fn survey(
+    rows: &dyn Rows,
+    census: &Census,
+    part: &Part,
+    at: Revision,
+    spacing: i64,
+) -> Result<i64, Error> {
+    let (mut live, mut found) = (Live::over(rows, &part.range, at)?, Fences::spaced(spacing));
+    // The start may be part of a request, all of which would stay in memory with it.
+    let (mut fence, mut before_fence, mut keys) =
+        (Bytes::copy_from_slice(part.range.start()), 0, 0);
+    while live.step()?.is_some() {
+        if keys - before_fence >= found.spacing()
+            && let Some(next) = Some(live.key()?).filter(|key| Fences::takes(key))
+        {
+            found.push(std::mem::replace(&mut fence, next), keys - before_fence);
+            before_fence = keys;
+        }
+        keys += 1;
+    }
+    // Each page of a list starts between two fences, and is not worth new ones.
+    if part.is_fenced || keys > 2 * spacing {
+        found.push(fence, keys - before_fence);
+        census.learn(&part.range, at, found);
+    }
+    Ok(keys)
+}
