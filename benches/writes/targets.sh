@@ -22,14 +22,18 @@ regions() {
     ! grep -q '^  MISSED ' "$work/regions" || missed=1
 }
 
+# In runs of ten minutes, as the soak is: the checkers hold a run's whole history in memory.
 calm() {
-    local minutes=${MINUTES:-60}
+    local minutes=${MINUTES:-60} left lost changed=0
     make --no-print-directory jepsen-build >&2
-    # What it finds wrong is in the figure.
-    "$CARGO_TARGET_DIR/debug/jepsen" run --nemesis rough --seconds "$((minutes * 60))" --seed 1 \
-        --out "$work/calm" >&2 || true
-    row "leaders changed in $minutes min of jitter, loss and load" \
-        "$(sed -n 's/^  "leaders_lost": \([0-9]*\),$/\1/p' "$work/calm/cell.json")" '<=' 0 ''
+    for ((left = minutes; left > 0; left -= 10)); do
+        # What it finds wrong is in the figure.
+        "$CARGO_TARGET_DIR/debug/jepsen" run --nemesis rough --seconds "$((60 * (left < 10 ? left : 10)))" \
+            --seed "$left" --out "$work/calm-$left" >&2 || true
+        lost=$(sed -n 's/^  "leaders_lost": \([0-9]*\),$/\1/p' "$work/calm-$left/cell.json")
+        changed=$((changed + ${lost:?the run has left no figure}))
+    done
+    row "leaders changed in $minutes min of jitter, loss and load" "$changed" '<=' 0 ''
 }
 
 seeds() {
