@@ -136,3 +136,30 @@ fn a_leader_that_is_cut_off_costs_no_request_and_strong_reads_wait_no_longer_tha
         }
     }
 }
+
+#[test]
+fn a_member_that_returns_and_needs_a_snapshot_fails_no_write() {
+    for seed in 1..=3 {
+        let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
+        world.set_distance(ROUND_TRIP_MS / 2);
+        world.start();
+        let lost = world.until_led();
+        world.pass(BEFORE_MS);
+        world.machine(lost).die(Death::Kill);
+        let shared = world.shared();
+        // Each waits for its time, and not for the one before.
+        let write = move |member, number| {
+            let shared = shared.clone();
+            async move {
+                sleep(Duration::from_millis(number * PERIOD_MS)).await;
+                shared.write(member, Operation::Put(put("a", "x".to_owned(), 0))).await
+            }
+        };
+        // For long enough that the others purge their logs.
+        world.carry_out(join_all((0..400).map(|number| write((lost + 1) % MEMBERS, number))));
+        world.start_one(lost);
+        let written = world.carry_out(join_all((1..100).map(|number| write(lost, number))));
+        assert_eq!(world.machine(lost).snapshots(), 1, "seed {seed}");
+        assert!(written.iter().all(Result::is_ok), "seed {seed}: {written:?}");
+    }
+}

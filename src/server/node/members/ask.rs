@@ -67,6 +67,11 @@ impl Leader {
         self.now() == Some(self.raft.id())
     }
 
+    /// Index of the newest entry that this member has applied.
+    pub(crate) fn applied_here(&self) -> u64 {
+        self.raft.applied().index()
+    }
+
     /// See [`Raft::with_elections`].
     pub(crate) fn with_elections(&self, time: Duration) -> Duration {
         self.raft.with_elections(time)

@@ -121,7 +121,8 @@ impl Road {
                 return self.settle_all(&ids, None, || Fate::NotProposed);
             };
             let (epoch, way) = (self.replies.epoch(), sent.way);
-            let once = ProposeOnce { propose: Some(propose), term, epoch, way };
+            let applied = Some(self.leader.applied_here());
+            let once = ProposeOnce { propose: Some(propose), term, epoch, way, applied };
             (Some(sent), self.leader.ask_at(leader, once, timeout).await)
         };
         if let Err(error) = &asked {

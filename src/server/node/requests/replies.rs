@@ -5,7 +5,8 @@
 //! It can't turn up any more once an entry has been applied that a later leader has written, since
 //! leaders never go back in the log; or one that this process has sent to the same leader by a
 //! newer way, since the leader refuses older ones from then on (`leader/ways.rs`). From there on it
-//! is safe to propose it again.
+//! is safe to propose it again, unless a snapshot has hidden some entries meanwhile. To make that
+//! rare, the leader refuses the proposals of a member that needs one.
 
 use std::{
     collections::BTreeMap,
@@ -32,8 +33,8 @@ pub(crate) enum Fate {
     NotProposed,
     /// The leader refused it, because it has too much to do.
     Overloaded,
-    /// It entered the log of a leader of an older release that was deposed, or a snapshot has
-    /// covered its place.
+    /// It entered the log of a leader of an older release that was deposed, or a snapshot may
+    /// have covered its place.
     Unknown,
     /// The connection over which it went to a leader of an older release is gone.
     ConnectionLost,
@@ -81,6 +82,8 @@ struct Waiting {
     /// `None` before it is sent, and if the leader is of a release that does not keep ways apart.
     sent: Option<Sent>,
     doubt: Option<Doubt>,
+    /// A snapshot has been installed since it was sent: it may have been applied unseen.
+    may_be_hidden: bool,
 }
 
 impl Replies {
@@ -106,7 +109,8 @@ impl Replies {
     /// Waits for the fate of a stamped proposal; forgets it when dropped.
     pub(crate) fn wait(&self, proposal: u64) -> Waiter {
         let (caller, fate) = oneshot::channel();
-        self.lock().waiting.insert(proposal, Waiting { caller, sent: None, doubt: None });
+        let waiting = Waiting { caller, sent: None, doubt: None, may_be_hidden: false };
+        self.lock().waiting.insert(proposal, waiting);
         Waiter { replies: self.clone(), proposal, fate }
     }
 
@@ -199,7 +203,16 @@ impl Replies {
             pending.waiting.extract_if(.., is_lost).map(|(_, waiting)| waiting).collect();
         drop(pending);
         for waiting in lost {
-            let _ = waiting.caller.send(Fate::NotProposed);
+            let fate = if waiting.may_be_hidden { Fate::Unknown } else { Fate::NotProposed };
+            let _ = waiting.caller.send(fate);
+        }
+    }
+
+    /// Notes that a snapshot has replaced the state. The waits go on: a proposal may still be
+    /// refused, or be applied after the snapshot.
+    pub(crate) fn replaced(&self) {
+        for waiting in self.lock().waiting.values_mut() {
+            waiting.may_be_hidden |= waiting.sent.is_some();
         }
     }
 

@@ -39,7 +39,7 @@ impl Announcer {
         let outcomes = match notice {
             Notice::Applied(outcomes) => outcomes,
             Notice::Replaced(_) => {
-                self.replies.forget_all();
+                self.replies.replaced();
                 self.refresh_members();
                 self.refresh_alarms();
                 self.refresh_floor();

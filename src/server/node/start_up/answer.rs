@@ -155,8 +155,8 @@ impl Answers {
         tell(self.raft.propose(propose.commands, traces(&propose.traces)).await)
     }
 
-    /// Refuses all commands unless this member leads in the term that the asking one believes, and
-    /// they come by the newest way.
+    /// Refuses all commands unless this member leads in the term that the asking one believes, they
+    /// come by the newest way, and the asking member needs no snapshot.
     async fn propose_once(&self, from: MemberId, ask: ProposeOnce) -> ProposeReply {
         if self.raft.apply_gap() > APPLY_GAP_MAX {
             return ProposeReply { overloaded: true, ..Default::default() };
@@ -164,10 +164,11 @@ impl Answers {
         let propose = ask.propose.unwrap_or_default();
         let _admitted = self.admit(&propose).await;
         let count = u32::try_from(propose.commands.len()).unwrap_or(u32::MAX);
+        let needs_snapshot = ask.applied.is_some() && ask.applied < self.raft.purged();
         let way = self.ways.of(from, ask.epoch);
         let fates = {
             let mut newest = way.lock().await;
-            if ask.way < *newest {
+            if ask.way < *newest || needs_snapshot {
                 return ProposeReply { refused: (0..count).collect(), ..Default::default() };
             }
             *newest = ask.way;

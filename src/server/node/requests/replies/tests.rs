@@ -111,3 +111,20 @@ fn with_a_leader_of_an_older_release_nothing_is_known_to_be_lost() {
     replies.applied(vec![entry(9, 9, None)]);
     waits(&mut first);
 }
+
+#[test]
+fn what_a_snapshot_may_have_hidden_is_proposed_again_only_if_the_leader_refused_it() {
+    let replies = replies();
+    let [(one, mut hidden), (two, mut refused), (three, mut later), (four, mut unsent)] =
+        [(); 4].map(|()| propose(&replies));
+    let sent = replies.send(&[one, two, three], 3, MemberId(2));
+    replies.replaced();
+    replies.send(&[four], 3, MemberId(2)).unwrap();
+    waits(&mut hidden);
+    replies.settle(two, sent, Fate::NotProposed);
+    is_lost(&mut refused);
+    replies.applied(vec![entry(3, 2, Some(three)), entry(4, 3, None)]);
+    assert!(matches!(later.fate().now_or_never(), Some(Fate::Applied(_))));
+    assert!(matches!(hidden.fate().now_or_never(), Some(Fate::Unknown)));
+    is_lost(&mut unsent);
+}
