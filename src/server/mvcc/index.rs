@@ -18,8 +18,8 @@ use base::{
 /// Rows to step over before trying a seek: a seek costs about as much as this many steps.
 const NEAR: usize = 8;
 
-/// Revisions that two changes may be apart to count as neighbours in the table of revisions.
-const NEAR_REVISIONS: i64 = 6;
+/// Rows that two changes may be apart to count as neighbours in the table of revisions.
+const NEAR_CHANGES: i64 = 6;
 
 /// A version of a key that is not a tombstone, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,8 +85,8 @@ pub(super) fn read_within(
         if bytes > bytes_max {
             return Ok(None);
         }
-        let next = order.get(place + 1).map(|(next, _)| next.main.get());
-        let is_followed = next.is_some_and(|next| next - at.main.get() <= NEAR_REVISIONS);
+        let next = order.get(place + 1).map(|(next, _)| rows_apart(*at, *next));
+        let is_followed = next.is_some_and(|rows| rows <= NEAR_CHANGES);
         let neighbours = match (is_preceded, is_followed) {
             (true, _) => Neighbours::Precede,
             (false, true) => Neighbours::Follow,
@@ -98,6 +98,14 @@ pub(super) fn read_within(
         kvs[*number] = decode_change(*at, row)?;
     }
     Ok(Some(kvs))
+}
+
+/// A guess at how far two changes are apart: a transaction has a row for each of its keys.
+fn rows_apart(earlier: SubRevision, later: SubRevision) -> i64 {
+    match later.main.get() - earlier.main.get() {
+        0 => later.sub - earlier.sub,
+        revisions => revisions.saturating_add(later.sub),
+    }
 }
 
 fn decode_change(at: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {
