@@ -114,6 +114,11 @@ impl Meter {
     pub fn bytes(&self) -> u64 {
         self.0.bytes()
     }
+
+    /// The same of those that hold entries after `index`.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.0.bytes_after(index)
+    }
 }
 
 /// Called once the entries of one append are on disk, or once it is clear that they never will be.

@@ -79,6 +79,12 @@ impl Extents {
         too_many.last().map(|extent| extent.end().saturating_sub(1))
     }
 
+    /// Size of the records that hold entries after `index`.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let after = self.records.iter().rev().take_while(|extent| extent.end() - 1 > index);
+        after.map(|extent| u64::from(extent.size)).sum()
+    }
+
     pub fn find(&self, index: u64) -> Option<Extent> {
         let after = self.records.partition_point(|extent| extent.first <= index);
         let found = self.records.get(after.checked_sub(1)?)?;
@@ -97,6 +103,17 @@ mod tests {
 
     fn extent(first: u64, count: u32, sequence: u64) -> Extent {
         Extent { first, count, chain: 0, sequence, offset: 512, size: 64 }
+    }
+
+    #[test]
+    fn a_record_counts_as_long_as_one_of_its_entries_follows() {
+        let mut extents = Extents::default();
+        extents.push(extent(1, 10, 1));
+        extents.push(extent(11, 5, 1));
+        assert_eq!(
+            [0, 9, 10, 14, 15].map(|index| extents.bytes_after(index)),
+            [128, 128, 64, 64, 0]
+        );
     }
 
     #[test]

@@ -140,6 +140,10 @@ impl Shared {
         self.lock().extents.bytes
     }
 
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.lock().extents.bytes_after(index)
+    }
+
     pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) {
         let mut inner = self.lock();
         if inner.stopped || !inner.outline.accepts(&entries) {

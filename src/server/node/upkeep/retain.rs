@@ -18,6 +18,13 @@ const TURN: Duration = Duration::from_millis(500);
 /// Longest time before the state is flushed, so that a restart has little to replay.
 const FLUSH_AFTER: Duration = Duration::from_secs(30);
 
+/// Bytes of log below which a flush is not worth its file, which each search has to look at and
+/// which is soon rewritten: 50,000 small puts, replayed in less than half a second.
+const FLUSH_BYTES_MIN: u64 = 16 << 20;
+
+/// The default of `--snapshot-count`, and kubeadm's value. Only a lower one asks for a short log.
+const USUAL_ENTRIES: u64 = 10_000;
+
 /// Bytes that the log may take on disk, the newest segments aside: what a member that was away can
 /// still be sent entry by entry. Much more than that, and a snapshot is quicker.
 pub(crate) const LOG_BYTES_MAX: u64 = 1 << 30;
@@ -37,7 +44,7 @@ pub(crate) struct Retainer {
 }
 
 impl Retainer {
-    /// Flushes after `snapshot_count` entries, or after [`FLUSH_AFTER`], and then purges unless a
+    /// Flushes when enough has been applied, or after [`FLUSH_AFTER`], and then purges unless a
     /// member is catching up. Purges in any case when the log is too large.
     pub(crate) async fn run(self) {
         let Retainer { raft, storage, settings, .. } = &self;
@@ -47,8 +54,8 @@ impl Retainer {
             tokio::time::sleep(TURN).await;
             let is_awaited = raft.is_log_awaited(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
-            let due =
-                entries >= settings.snapshot_count || (entries > 0 && at.elapsed() >= FLUSH_AFTER);
+            let due = is_enough(entries, self.log.bytes_after(flushed), settings.snapshot_count)
+                || (entries > 0 && at.elapsed() >= FLUSH_AFTER);
             let excess = self.log.excess(self.bytes_max(is_awaited));
             let durable = storage.durable().map_or(0, |id| id.index);
             let is_full = excess.is_some_and(|upto| upto > durable);
@@ -80,6 +87,11 @@ impl Retainer {
     }
 }
 
+/// Whether so many entries since the last flush, with so many bytes, call for the next one.
+fn is_enough(entries: u64, bytes: u64, snapshot_count: u64) -> bool {
+    entries >= snapshot_count && (bytes >= FLUSH_BYTES_MIN || snapshot_count < USUAL_ENTRIES)
+}
+
 /// `least` and the size of the state, as far as the disk has room for it next to the present log.
 fn bytes_max(least: u64, state: u64, log: u64, free: Option<u64>) -> u64 {
     let room = free.map_or(u64::MAX, |free| log + free / FREE_SHARE);
@@ -89,6 +101,15 @@ fn bytes_max(least: u64, state: u64, log: u64, free: Option<u64>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_entries_wait_for_more_unless_a_short_log_is_asked_for() {
+        let usual = Settings::default().snapshot_count;
+        assert!(!is_enough(3 * usual, FLUSH_BYTES_MIN - 1, usual));
+        assert!(is_enough(usual, FLUSH_BYTES_MIN, usual));
+        assert!(!is_enough(usual - 1, 2 * FLUSH_BYTES_MIN, usual));
+        assert!(is_enough(usual - 1, 1, usual - 1));
+    }
 
     #[test]
     fn the_log_grows_for_others_by_the_state_and_never_fills_the_disk() {
