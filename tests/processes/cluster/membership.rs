@@ -94,6 +94,13 @@ async fn remove(cluster: &mut Cluster, at: usize, through: usize) -> ExitStatus 
     cluster.ended(at).await
 }
 
+/// Waits for [`MANY_WRITES`], some at a time: writes must go on, at whatever pace the machine has.
+async fn outgrow_the_log(traffic: &Traffic) {
+    for _ in 0..MANY_WRITES / SOME_WRITES {
+        traffic.flows(SOME_WRITES).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn the_list_is_changed_as_etcd_changes_it() {
     let mut cluster = Cluster::start(3).await;
@@ -213,7 +220,7 @@ async fn a_member_without_its_data_is_refused_and_comes_back_under_another_id() 
     setup.flags.extend(SHORT_LOG.map(str::to_owned));
     let mut cluster = setup.start().await;
     let mut traffic = Traffic::start(cluster.endpoints());
-    traffic.flows(MANY_WRITES).await.unwrap();
+    outgrow_the_log(&traffic).await;
 
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
@@ -228,7 +235,7 @@ async fn a_member_without_its_data_is_refused_and_comes_back_under_another_id() 
     let id = id(&through, &format!("m{victim}")).await;
     client(&through).await.member_remove(id).await.unwrap();
     cluster.forget(victim);
-    traffic.flows(MANY_WRITES).await.unwrap();
+    outgrow_the_log(&traffic).await;
     let begin = Instant::now();
     let at = grow(&mut cluster, leader).await;
     machine::announce(&format!("joined by a snapshot under load in {:?}", begin.elapsed()));
@@ -272,7 +279,7 @@ async fn a_member_that_fell_behind_the_log_catches_up_by_a_snapshot_under_load()
             true => cluster.kill(&[victim]),
             false => cluster.stop(victim).await,
         }
-        traffic.flows(MANY_WRITES).await.unwrap();
+        outgrow_the_log(&traffic).await;
         cluster.restart(&[victim]).await.unwrap();
         let begin = Instant::now();
         cluster.client(victim).await.get("key", None).await.unwrap();
