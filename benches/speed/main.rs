@@ -58,12 +58,18 @@ struct Arguments {
     /// End with status 1 if a target is missed
     #[arg(long)]
     targets: bool,
+    /// Measure nothing: write benches/RESULTS.md of the results that there are
+    #[arg(long)]
+    tables: bool,
 }
 
 // One thread: the generator has one core, and its requests to a connection are written together.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
+    if arguments.tables {
+        return results::write_page().map(|()| ExitCode::SUCCESS);
+    }
     let _turn = machine::exclusive();
     let (machine, cores) = (machine::description(), Cores::of_this_process()?);
     let is_wanted = |row: &&Row| match arguments.rows.as_slice() {

@@ -72,6 +72,11 @@ fn file(row: &Row) -> PathBuf {
 pub(crate) fn keep(row: &Row, measured: &Measured) -> anyhow::Result<()> {
     fs::create_dir_all(FOLDER)?;
     fs::write(file(row), serde_json::to_string(measured)? + "\n")?;
+    write_page()
+}
+
+/// Writes the page and its plot, of the results that there are.
+pub(crate) fn write_page() -> anyhow::Result<()> {
     let (mut page, mut groups) = (METHOD.to_owned(), Vec::new());
     let (known, unknown): (Vec<&Row>, _) = ROWS.iter().partition(|row| file(row).exists());
     for row in known {

@@ -184,9 +184,19 @@ impl Run {
         clients: usize,
         request: impl AsyncFn(usize) -> anyhow::Result<()>,
     ) -> anyhow::Result<Cost> {
+        self.at_full_load_for(MEASURED, clients, request).await
+    }
+
+    /// The same, measured for another time than the usual one.
+    pub(crate) async fn at_full_load_for(
+        &self,
+        time: Duration,
+        clients: usize,
+        request: impl AsyncFn(usize) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Cost> {
         let clients = self.stage.count(clients);
         load::closed(clients, self.stage.time(WARM_UP), &request).await?;
-        self.cost(load::closed(clients, self.stage.time(MEASURED), &request)).await
+        self.cost(load::closed(clients, self.stage.time(time), &request)).await
     }
 
     /// What any load costs; an error if none of its requests succeeds.

@@ -19,6 +19,9 @@ pub(super) const API_SERVER_CONNECTIONS: usize = 64;
 
 pub(super) const TXN_CLIENTS: usize = 256;
 
+/// Long enough for several flushes of the state, which small puts cause only every few seconds.
+const PUTS_MEASURED: Duration = Duration::from_secs(12);
+
 /// Objects of which no two of [`TXN_CLIENTS`] update the same.
 pub(super) fn txn_keys(stage: &Stage) -> Keys {
     let count = 40 * stage.count(TXN_CLIENTS);
@@ -27,8 +30,8 @@ pub(super) fn txn_keys(stage: &Stage) -> Keys {
 
 pub(super) async fn put(stage: &Stage, setup: Setup) -> Figures {
     let (run, keys) = (stage.start(setup, 100).await?, Keys::small(100_000));
-    let cost = run.at_full_load(1000, async |number| keys.put(&run, number).await).await?;
-    Ok(aimed(cost, 2.0, 0.45))
+    let put = async |number| keys.put(&run, number).await;
+    Ok(aimed(run.at_full_load_for(PUTS_MEASURED, 1000, put).await?, 2.0, 0.45))
 }
 
 pub(super) async fn put_alone(stage: &Stage) -> Figures {
