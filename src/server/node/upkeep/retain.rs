@@ -19,7 +19,7 @@ const TURN: Duration = Duration::from_millis(500);
 const FLUSH_AFTER: Duration = Duration::from_secs(30);
 
 /// Bytes of log below which a flush is not worth its file, which each search has to look at and
-/// which is soon rewritten: 50,000 small puts, replayed in less than half a second.
+/// which is soon rewritten: some 50,000 small puts, which a restart may have to replay.
 const FLUSH_BYTES_MIN: u64 = 16 << 20;
 
 /// The default of `--snapshot-count`, and kubeadm's value. Only a lower one asks for a short log.
