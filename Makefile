@@ -8,7 +8,7 @@ CACHE := $(HOME)/.cache/orrery
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 ORRERY := $(CARGO_TARGET_DIR)/release/orrery
 # What `make quick` makes: what tests run, where nobody builds another one under its feet.
-QUICK := $(CACHE)/bin/orrery
+QUICK_BIN := $(CACHE)/bin/orrery
 TOOLS := $(CACHE)/tools
 DENY := $(TOOLS)/bin/cargo-deny
 DEB := $(TOOLS)/bin/cargo-deb
@@ -72,13 +72,13 @@ build: prepare ## build the binary that people run
 quick: prepare ## build a binary to try, sooner than make build makes the one to run and to measure
 	@$(call with-rocksdb)
 	cargo build --bin orrery
-	@install -D $(CARGO_TARGET_DIR)/debug/orrery $(QUICK)
+	@install -D $(CARGO_TARGET_DIR)/debug/orrery $(QUICK_BIN)
 
 run: quick ## start one member on 127.0.0.1:2379, with its data in default.orrery/
 	@echo; echo 'Try, in another terminal:'
 	@echo '  etcdctl put greeting hello'
 	@echo '  etcdctl get greeting'; echo
-	@exec $(QUICK)
+	@exec $(QUICK_BIN)
 
 cluster: quick ## start three members on loopback; Ctrl-C stops them all
 	@echo; echo 'Clients at $(ENDPOINTS). Try, in another terminal:'
@@ -88,7 +88,7 @@ cluster: quick ## start three members on loopback; Ctrl-C stops them all
 	trap 'trap - INT TERM HUP EXIT; kill -TERM "$${members[@]}" 2>/dev/null; wait' INT TERM HUP EXIT; \
 	for number in 1 2 3; do \
 	  port=$$(( number == 1 ? 2379 : number * 10000 + 2379 )); \
-	  setsid $(QUICK) --name "m$$number" --data-dir "m$$number.orrery" \
+	  setsid $(QUICK_BIN) --name "m$$number" --data-dir "m$$number.orrery" \
 	    --listen-client-urls "http://127.0.0.1:$$port" \
 	    --advertise-client-urls "http://127.0.0.1:$$port" \
 	    --listen-peer-urls "http://127.0.0.1:$$(( port + 1 ))" \
