@@ -72,7 +72,7 @@ pub enum Broken {
     Clients,
 }
 
-pub const CONTROLS: [Control; 9] = [
+pub const CONTROLS: [Control; 10] = [
     Control {
         what: "nothing is synced",
         how: Broken::WithoutSyncing,
@@ -112,6 +112,11 @@ pub const CONTROLS: [Control; 9] = [
         what: "deleted keys are still counted",
         how: Broken::Failpoint("deletions-not-counted=return"),
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
+    },
+    Control {
+        what: "an outdated version of a key counts as its newest",
+        how: Broken::Failpoint("newest-not-replaced=return"),
+        smoke: smoke(Workload::Register, Nemesis::None, 8),
     },
     Control {
         what: "clients rely on a lock alone",

@@ -7,7 +7,9 @@ mod census;
 mod cursor;
 mod directory;
 mod engine;
+mod latest;
 mod lookups;
+mod newest;
 mod observe;
 mod off_thread;
 mod scope;
@@ -32,6 +34,8 @@ use bytes::Bytes;
 
 use base::types::{LogId, Revision};
 use engine::{Engine, Generation};
+use latest::Latest;
+use snapshot::Moment;
 use tables::Table;
 
 pub use batch::Batch;
@@ -52,6 +56,7 @@ pub struct Storage {
 }
 
 struct Shared {
+    latest: Arc<Latest>,
     engine: Engine,
     /// Installing a snapshot replaces the generation; readers of the old one keep it alive.
     current: ArcSwap<Generation>,
@@ -117,7 +122,7 @@ pub trait Rows {
     fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_>;
 
     /// The newest version of a user key at or before a revision, tombstones included. `key` is
-    /// [`tables::escaped`].
+    /// [`tables::escaped`], and `at` no later than the newest revision of these rows.
     fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error>;
 
     /// Rows in the order of their keys, up to an end; the cursor is on no row before the first
@@ -164,7 +169,7 @@ impl Storage {
     fn of(engine: Engine, generation: Generation, number: u64) -> Storage {
         let current = ArcSwap::from_pointee(generation);
         let newest = AtomicU64::new(number);
-        let shared = Arc::new(Shared { engine, current, newest });
+        let shared = Arc::new(Shared { latest: Arc::default(), engine, current, newest });
         Storage { shared, scope: Scope::Everything }
     }
 
@@ -179,7 +184,9 @@ impl Storage {
     }
 
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot::of(self.shared.current.load_full(), self.scope)
+        let Shared { latest, current, .. } = &*self.shared;
+        let moment = latest.get_or(|| Moment::of(current.load_full()));
+        Snapshot::of(moment, self.scope, Arc::downgrade(latest))
     }
 
     /// Returns when everything applied before the call is on disk.
@@ -198,7 +205,7 @@ impl Storage {
 
     /// Snapshots of the store that are open now.
     pub fn open_snapshots(&self) -> u64 {
-        self.shared.current.load().open_snapshots()
+        Arc::weak_count(&self.shared.latest) as u64
     }
 
     /// Rewrites all files to give back the space of removed rows. The larger the store, the longer
@@ -233,6 +240,7 @@ impl Storage {
         self.shared.engine.make_current(next.number(), step)?;
         let old = self.shared.current.swap(next);
         old.retire();
+        self.shared.latest.outdate();
         step("swapped");
         Ok(())
     }

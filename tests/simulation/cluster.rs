@@ -242,3 +242,10 @@ fn a_count_that_misses_deletions_is_found() {
     fail::cfg("deletions-not-counted", "return").unwrap();
     check_found(Broken::Not, 20);
 }
+
+#[test]
+#[ignore = "breaks what the others test"]
+fn an_outdated_newest_version_is_found() {
+    fail::cfg("newest-not-replaced", "return").unwrap();
+    check_found(Broken::Not, 20);
+}

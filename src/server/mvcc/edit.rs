@@ -108,7 +108,6 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     }
 
     fn put_version(&mut self, key: &[u8], row: VersionRow) {
-        let row_key = tables::version_key(&tables::escaped(key), self.revision());
-        self.batch.put(Table::Versions, &row_key, row.encode());
+        self.batch.put_newest(&tables::escaped(key), self.revision(), row.encode().into());
     }
 }

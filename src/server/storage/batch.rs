@@ -6,8 +6,9 @@ use bytes::Bytes;
 use rocksdb::{DBRawIterator, WriteBatch};
 
 use super::{
-    Caching, Census, Cursor, End, Error, Found, KeyChange, Lookups, Rows, Snapshot,
+    Caching, Census, Cursor, End, Error, Found, KeyChange, Lookups, Rows, Scope, Snapshot,
     cursor::Overlay,
+    newest::{Change, Fingerprint},
     sizes::Counted,
     snapshot,
     tables::{self, MetaKey, Table},
@@ -19,6 +20,8 @@ pub struct Batch<'a> {
     snapshot: &'a Snapshot,
     changes: Overlay,
     key_changes: Vec<KeyChange>,
+    /// What `changes` does to the versions of keys, in order.
+    version_changes: Vec<(Fingerprint, Change)>,
     searches: RefCell<Searches<'a>>,
 }
 
@@ -41,16 +44,37 @@ struct Search {
 
 impl<'a> Batch<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Batch<'a> {
-        let (changes, key_changes) = (Overlay::new(), Vec::new());
-        Batch { snapshot, changes, key_changes, searches: RefCell::default() }
+        let (changes, key_changes, version_changes) = (Overlay::new(), Vec::new(), Vec::new());
+        Batch { snapshot, changes, key_changes, version_changes, searches: RefCell::default() }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: impl Into<Bytes>) {
         self.changes.insert(table.key(key), Some(value.into()));
+        self.note(table, key, |_| Change::Added);
+    }
+
+    /// Puts a version of a user key that is newer than all its others, and is soon looked for. `key`
+    /// is [`tables::escaped`].
+    pub fn put_newest(&mut self, key: &[u8], at: Revision, row: Bytes) {
+        let row_key = tables::version_key(key, at);
+        self.changes.insert(Table::Versions.key(&row_key), Some(row.clone()));
+        self.note(Table::Versions, &row_key, |main| Change::Newest((main, row)));
     }
 
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.insert(table.key(key), None);
+        self.note(table, key, Change::Removed);
+    }
+
+    /// Keeps what has been done to a row if it is a version.
+    fn note(&mut self, table: Table, key: &[u8], change: impl FnOnce(Revision) -> Change) {
+        if table == Table::Versions
+            && self.snapshot.scope() == Scope::Everything
+            && let Some((key, main)) = tables::parse_version_key(key)
+        {
+            let key = self.snapshot.generation().newest.fingerprint(key);
+            self.version_changes.push((key, change(main)));
+        }
     }
 
     /// Records for the [`Census`] that this batch creates or deletes a user key.
@@ -82,12 +106,21 @@ impl<'a> Batch<'a> {
                 None => batch.delete(key),
             }
         }
-        self.snapshot.generation().census.note(self.key_changes);
-        self.snapshot.generation().write_counted(batch, rows)
+        let generation = self.snapshot.generation();
+        generation.census.note(self.key_changes);
+        for (key, change) in self.version_changes {
+            generation.newest.note(key, change);
+        }
+        let written = generation.write_counted(batch, rows);
+        self.snapshot.outdate();
+        written
     }
 
     /// [`Rows::newest_version`] of the stored rows, without this batch's changes.
     fn stored_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {
+        if let Some(found) = self.snapshot.generation().newest.at(key, at) {
+            return Ok(Some(found));
+        }
         let Searches { seeker, latest } = &mut *self.searches.borrow_mut();
         if let Some(latest) = latest
             && latest.key == key
@@ -97,7 +130,7 @@ impl<'a> Batch<'a> {
             return Ok(latest.found.clone());
         }
         let seeker = seeker.get_or_insert_with(|| self.snapshot.version_seeker());
-        let found = self.snapshot.seek_version(seeker, key, at)?;
+        let found = snapshot::seek_version(seeker, key, at)?;
         *latest = Some(Search { key: key.to_vec(), at, found: found.clone() });
         Ok(found)
     }

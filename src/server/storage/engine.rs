@@ -12,13 +12,14 @@ use std::{
 use nix::sys::resource::{Resource, getrlimit};
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions,
-    DB, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME, Env, FlushOptions, Options, WriteBatch,
+    DB, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME, Env, FlushOptions, Options, SliceTransform, WriteBatch,
     WriteOptions, properties,
 };
 
 use super::{
     Census, Error, Place, Sizes,
     directory::Directory,
+    newest::Newest,
     observe::observed,
     sizes::{Account, Counted},
     tables::{self, FORMAT, MetaKey, Table},
@@ -72,6 +73,7 @@ pub(super) struct Generation {
     number: u64,
     account: Account,
     pub(super) census: Census,
+    pub(super) newest: Newest,
     durable: Mutex<Option<LogId>>,
 }
 
@@ -205,6 +207,12 @@ impl Engine {
 
         let mut options = Options::default();
         options.set_block_based_table_factory(&blocks);
+        let in_domain = |key: &[u8]| tables::of_all_versions(key).is_some();
+        options.set_prefix_extractor(SliceTransform::create(
+            "orrery.user-key",
+            |key| tables::of_all_versions(key).unwrap_or(key),
+            Some(in_domain),
+        ));
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS);
         options.set_max_background_jobs(BACKGROUND_JOBS);
@@ -257,7 +265,8 @@ impl Generation {
     fn of(db: DB, path: Option<PathBuf>, number: u64) -> Generation {
         let files = Files { path, retired: AtomicBool::new(false) };
         let (account, durable) = (Account::default(), Mutex::new(None));
-        Generation { db, files, number, account, census: Census::default(), durable }
+        let (census, newest) = (Census::default(), Newest::default());
+        Generation { db, files, number, account, census, newest, durable }
     }
 
     /// For a generation that was just opened: there is no write-ahead log, so everything that can
@@ -335,11 +344,6 @@ impl Generation {
         let disabled = if allowed { "false" } else { "true" };
         let set = self.db.set_options(&[("disable_auto_compactions", disabled)]);
         set.map_err(engine_error)
-    }
-
-    /// Snapshots that are open now.
-    pub(super) fn open_snapshots(&self) -> u64 {
-        self.db.property_int_value(properties::NUM_SNAPSHOTS).ok().flatten().unwrap_or(0)
     }
 
     /// This generation is not opened again: its files are removed with its last reader.

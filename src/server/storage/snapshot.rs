@@ -1,24 +1,21 @@
 //! An unchanging view of the whole store.
 
 use std::sync::{
-    Arc, OnceLock,
+    Arc, OnceLock, Weak,
     atomic::{AtomicBool, Ordering},
 };
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
+use rocksdb::{DBRawIterator, ReadOptions};
 use self_cell::self_cell;
 
 use super::{
     Batch, Caching, Census, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
     engine::{Generation, engine_error},
+    latest::Latest,
     tables::{self, MetaKey, Table},
 };
 use base::types::Revision;
-
-/// Removed rows that a search for a version steps over before it starts again with its own upper
-/// bound, which costs about as much.
-const REMOVED_NEAR: u64 = 16;
 
 type Pinned<'a> = rocksdb::Snapshot<'a>;
 
@@ -31,11 +28,20 @@ self_cell!(
     }
 );
 
+/// One moment of a generation.
+pub(super) struct Moment {
+    owned: Owned,
+    /// The row that every read begins with.
+    head: OnceLock<Result<Option<Bytes>, Error>>,
+}
+
 /// An unchanging view of the whole store; keep it no longer than a request, since it keeps old rows
 /// alive.
 pub struct Snapshot {
-    owned: Owned,
+    moment: Arc<Moment>,
     scope: Scope,
+    /// Told when a batch has been written.
+    latest: Weak<Latest>,
     /// Made for the few reads that somebody may give up.
     is_unwanted: OnceLock<Arc<AtomicBool>>,
 }
@@ -50,10 +56,23 @@ impl Drop for Wanted {
     }
 }
 
-impl Snapshot {
-    pub(super) fn of(generation: Arc<Generation>, scope: Scope) -> Snapshot {
+impl Moment {
+    pub(super) fn of(generation: Arc<Generation>) -> Moment {
         let owned = Owned::new(generation, |generation| generation.db.snapshot());
-        Snapshot { owned, scope, is_unwanted: OnceLock::new() }
+        Moment { owned, head: OnceLock::new() }
+    }
+}
+
+impl Snapshot {
+    pub(super) fn of(moment: Arc<Moment>, scope: Scope, latest: Weak<Latest>) -> Snapshot {
+        Snapshot { moment, scope, latest, is_unwanted: OnceLock::new() }
+    }
+
+    /// The store has changed: whoever asks it for a snapshot now gets a new one.
+    pub(super) fn outdate(&self) {
+        if let Some(latest) = self.latest.upgrade() {
+            latest.outdate();
+        }
     }
 
     /// The part of the replicated state that the store has.
@@ -62,7 +81,7 @@ impl Snapshot {
     }
 
     pub(super) fn generation(&self) -> &Generation {
-        self.owned.borrow_owner()
+        self.moment.owned.borrow_owner()
     }
 
     /// For a read on another thread, which would go on when nobody waits for it any more: keep the
@@ -115,42 +134,42 @@ impl Snapshot {
     /// Options for reading this snapshot.
     pub(super) fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
-        options.set_snapshot(self.owned.borrow_dependent());
+        options.set_snapshot(self.moment.owned.borrow_dependent());
         options
     }
 
     /// Walks all rows in order.
     pub(super) fn raw_iterator(&self, mut options: ReadOptions) -> DBRawIterator<'_> {
-        options.set_snapshot(self.owned.borrow_dependent());
+        options.set_snapshot(self.moment.owned.borrow_dependent());
+        options.set_total_order_seek(true);
         self.generation().db.raw_iterator_opt(options)
     }
 
-    /// An iterator for [`Snapshot::seek_version`].
+    /// An iterator for [`seek_version`]. It looks only into files whose filter may have the key, and
+    /// steps over no other key's removed rows.
     pub(super) fn version_seeker(&self) -> DBRawIterator<'_> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(End::OfTable.key(Table::Versions));
-        options.set_max_skippable_internal_keys(REMOVED_NEAR);
-        self.raw_iterator(options)
+        let mut options = self.options();
+        options.set_prefix_same_as_start(true);
+        self.generation().db.raw_iterator_opt(options)
     }
 
-    /// [`Rows::newest_version`] with a reusable [`Snapshot::version_seeker`].
-    pub(super) fn seek_version(
-        &self,
-        seeker: &mut DBRawIterator<'_>,
-        key: &[u8],
-        at: Revision,
-    ) -> Result<Option<Found>, Error> {
-        seeker.seek(Table::Versions.key(&tables::version_key(key, at)));
-        if let Some((row_key, row)) = seeker.item() {
-            let main = version_of(key, row_key)?;
-            return Ok(main.map(|main| (main, Bytes::copy_from_slice(row))));
-        }
-        match seeker.status() {
-            Ok(()) => Ok(None),
-            Err(error) if error.kind() == ErrorKind::Incomplete => self.newest_version(key, at),
-            Err(error) => Err(engine_error(error)),
-        }
+    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let row = self.generation().db.get_pinned_opt(table.key(key), &self.options());
+        Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row)))
     }
+}
+
+/// [`Rows::newest_version`] of the stored rows, by a [`Snapshot::version_seeker`].
+pub(super) fn seek_version(
+    seeker: &mut DBRawIterator<'_>,
+    key: &[u8],
+    at: Revision,
+) -> Result<Option<Found>, Error> {
+    seeker.seek(Table::Versions.key(&tables::version_key(key, at)));
+    let Some((row_key, row)) = seeker.item() else {
+        return seeker.status().map(|()| None).map_err(engine_error);
+    };
+    Ok(version_of(key, row_key)?.map(|main| (main, Bytes::copy_from_slice(row))))
 }
 
 /// [`Rows::newest_version`] by a cursor that ends with the key.
@@ -197,8 +216,10 @@ pub(super) fn position(rows: &dyn Rows) -> Result<Position, Error> {
 
 impl Rows for Snapshot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let row = self.generation().db.get_pinned_opt(table.key(key), &self.options());
-        Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row)))
+        match table == Table::Meta && key == MetaKey::Head.key() {
+            true => self.moment.head.get_or_init(|| self.read(table, key)).clone(),
+            false => self.read(table, key),
+        }
     }
 
     fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_> {
@@ -206,7 +227,10 @@ impl Rows for Snapshot {
     }
 
     fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {
-        first_version(self, key, at)
+        match self.generation().newest.at(key, at) {
+            Some(found) => Ok(Some(found)),
+            None => seek_version(&mut self.version_seeker(), key, at),
+        }
     }
 
     fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_> {

@@ -275,11 +275,13 @@ pub fn parse_revision_key(key: &[u8]) -> Option<SubRevision> {
 /// becomes `00 FF`, and the key ends with `00 01`.
 pub fn escaped(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 2 + 8);
-    for byte in key {
-        escaped.push(*byte);
-        if *byte == 0 {
-            escaped.push(0xFF);
+    if key.contains(&0) {
+        for part in key.split_inclusive(|byte| *byte == 0) {
+            escaped.extend_from_slice(part);
+            escaped.extend(part.ends_with(&[0]).then_some(0xFF));
         }
+    } else {
+        escaped.extend_from_slice(key);
     }
     escaped.extend([0, 1]);
     escaped
@@ -309,9 +311,19 @@ pub fn parse_version_key(row: &[u8]) -> Option<(&[u8], Revision)> {
     Some((key, Revision::from_wire(!i64::from_be_bytes(*at))?))
 }
 
+/// What the stored key of a version shares with the other versions of its user key; `None` for
+/// other rows. The filters of files are made of it.
+pub(super) fn of_all_versions(stored: &[u8]) -> Option<&[u8]> {
+    let (shared, _) = stored.split_last_chunk::<8>()?;
+    (shared.first() == Some(&(Table::Versions as u8)) && shared.ends_with(&[0, 1])).then_some(shared)
+}
+
 /// The user key that was [`escaped`].
 pub fn unescaped(escaped: &[u8]) -> Option<Vec<u8>> {
     let mut rest = escaped.strip_suffix(&[0, 1])?;
+    if !rest.contains(&0) {
+        return Some(rest.to_vec());
+    }
     let mut key = Vec::with_capacity(rest.len());
     while let Some((byte, behind)) = rest.split_first() {
         key.push(*byte);

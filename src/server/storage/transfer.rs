@@ -4,7 +4,7 @@
 //! u32, all big-endian). The checksum continues that of the previous chunk, so a lost, repeated or
 //! misplaced chunk is noticed. A chunk without rows is the last one.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use rocksdb::{DBRawIterator, ReadOptions, WriteBatch};
@@ -12,6 +12,7 @@ use rocksdb::{DBRawIterator, ReadOptions, WriteBatch};
 use super::{
     Error, Position, Scope, Snapshot, Storage,
     engine::{Generation, engine_error},
+    snapshot::Moment,
 };
 
 /// Bytes at which a chunk is sent: enough that a checksum and a message per chunk cost nothing, few
@@ -177,7 +178,8 @@ impl Import {
         self.generation.flush()?;
         step("flushed");
         self.generation.check_format()?;
-        if Snapshot::of(self.generation.clone(), self.storage.scope).position()? != *expected {
+        let moment = Arc::new(Moment::of(self.generation.clone()));
+        if Snapshot::of(moment, self.storage.scope, Weak::new()).position()? != *expected {
             return Err(Error::Import("it is not at the position that was announced"));
         }
         // From here on CURRENT may name this generation, even if the switch fails half-way.

@@ -85,14 +85,13 @@ fn a_search_passes_over_removed_rows_up_to_its_end_and_no_further() {
     let storage = emptied(REMOVED);
     let snapshot = storage.snapshot();
     check(&snapshot, 2);
-    // A batch looks up one key after the other, and at first assumes that few rows were removed.
     let mut batch = snapshot.batch();
-    check(&batch, 20);
+    check(&batch, 2);
     batch.put(Table::Versions, &version_key(REMOVED / 4), "another row");
     batch.put(Table::Versions, &version_key(2), "removed with the next line");
     batch.delete(Table::Versions, &version_key(2));
     batch.delete(Table::Versions, &version_key(1));
-    check(&batch, 20);
+    check(&batch, 2);
 }
 
 #[test]
