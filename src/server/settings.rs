@@ -80,6 +80,8 @@ settings! {
             "Free bytes on the data disk that raise NOSPACE; 0 for 1/8 of it or 512 MiB, negative for none.";
         auto_disarm_nospace: bool = "false",
             "Deactivate this member's NOSPACE alarm once there is space again.";
+        store_format: u64 = "2",
+            "Format of the store, to which it is converted at the start; release 0.1.0 needs 1.";
         max_txn_ops: usize = "128",
             "Most operations in one transaction.";
         max_request_bytes: usize = "1572864",

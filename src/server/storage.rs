@@ -7,6 +7,8 @@ mod census;
 mod cursor;
 mod directory;
 mod engine;
+mod families;
+mod generation;
 mod latest;
 mod lookups;
 mod newest;
@@ -16,6 +18,8 @@ mod scope;
 mod sizes;
 mod snapshot;
 mod transfer;
+mod tuning;
+mod walker;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -33,7 +37,8 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 
 use base::types::{LogId, Revision};
-use engine::{Engine, Generation};
+use engine::Engine;
+use generation::Generation;
 use latest::Latest;
 use snapshot::Moment;
 use tables::Table;
@@ -41,6 +46,7 @@ use tables::Table;
 pub use batch::Batch;
 pub use census::{Census, Fences, KeyChange, Part};
 pub use cursor::{Cursor, End};
+pub use families::Format;
 pub use lookups::{Lookups, Neighbours};
 pub use observe::observe_writes;
 pub(crate) use off_thread::{off_thread, spawn_off_thread};
@@ -139,14 +145,29 @@ pub trait Rows {
 }
 
 impl Storage {
-    /// Opens the store, or creates an empty one if there is none.
+    /// Opens the store in the newest format, or creates an empty one if there is none.
     ///
     /// # Errors
     /// [`Error::Files`] if the directory is not as this module left it, or has a newer format.
     pub fn open(place: Place<'_>) -> Result<Storage, Error> {
-        let engine = Engine::new(place)?;
-        let (generation, number) = engine.open_current()?;
-        Ok(Storage::of(engine, generation, number))
+        Storage::open_as(place, Format::NEWEST)
+    }
+
+    /// The same in this format. Converting to a later one takes no time to speak of; going back
+    /// copies the store, which needs as much space again.
+    pub fn open_as(place: Place<'_>, format: Format) -> Result<Storage, Error> {
+        Storage::open_observed(place, format, &mut |_| ())
+    }
+
+    /// `step` is called after each step of a conversion, since a crash could follow it.
+    fn open_observed(
+        place: Place<'_>,
+        format: Format,
+        step: &mut dyn FnMut(&'static str),
+    ) -> Result<Storage, Error> {
+        let engine = Engine::new(place, format)?;
+        let generation = engine.open_current(step)?;
+        Storage::of(engine, generation, step)
     }
 
     /// Opens the store of a directory that lacks files, such as one that was copied while a process
@@ -159,18 +180,30 @@ impl Storage {
     /// then.
     pub fn open_earlier(
         directory: &Path,
+        format: Format,
         is_early_enough: impl FnOnce(LogId) -> bool,
     ) -> Result<Storage, Error> {
-        let engine = Engine::new(Place::Directory(directory))?;
-        let (generation, number) = engine.open_earlier(is_early_enough)?;
-        Ok(Storage::of(engine, generation, number))
+        let engine = Engine::new(Place::Directory(directory), format)?;
+        let generation = engine.open_earlier(is_early_enough)?;
+        Storage::of(engine, generation, &mut |_| ())
     }
 
-    fn of(engine: Engine, generation: Generation, number: u64) -> Storage {
+    /// Replaces the generation by a copy if it is of a later format than the engine's.
+    fn of(
+        engine: Engine,
+        generation: Generation,
+        step: &mut dyn FnMut(&'static str),
+    ) -> Result<Storage, Error> {
+        let is_later = generation.families.format() != engine.format;
+        let newest = AtomicU64::new(generation.number());
         let current = ArcSwap::from_pointee(generation);
-        let newest = AtomicU64::new(number);
         let shared = Arc::new(Shared { latest: Arc::default(), engine, current, newest });
-        Storage { shared, scope: Scope::Everything }
+        let storage = Storage { shared, scope: Scope::Everything };
+        if is_later {
+            let snapshot = storage.snapshot();
+            storage.copy_of(&snapshot)?.finish_observed(&snapshot.position()?, step)?;
+        }
+        Ok(storage)
     }
 
     /// The same store, limited to this part of the replicated state: it takes nothing else from
@@ -231,13 +264,20 @@ impl Storage {
         Ok(Import::new(self.clone(), self.shared.engine.create(number)?))
     }
 
+    /// An import that has received all of a snapshot, of this store or another one.
+    pub fn copy_of(&self, snapshot: &Snapshot) -> Result<Import, Error> {
+        let mut import = self.begin_import()?;
+        snapshot.export().try_for_each(|chunk| import.chunk(chunk?))?;
+        Ok(import)
+    }
+
     /// Replaces the current generation by a complete and flushed one, on disk first.
     fn switch(
         &self,
         next: Arc<Generation>,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<(), Error> {
-        self.shared.engine.make_current(next.number(), step)?;
+        self.shared.engine.make_current(&next, step)?;
         let old = self.shared.current.swap(next);
         old.retire();
         self.shared.latest.outdate();

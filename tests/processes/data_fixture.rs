@@ -198,6 +198,22 @@ async fn a_directory_of_an_earlier_build_opens_with_all_that_it_holds() {
     assert_eq!(found.kvs()[0].value(), b"1");
 }
 
+#[tokio::test]
+async fn a_store_is_converted_and_converted_back_with_all_that_it_holds() {
+    let mut cluster = unpacked().start().await;
+    let expected = fs::read_to_string(fixture("txt")).unwrap();
+    let current = cluster.data_dir(0).join("state/CURRENT");
+    assert_eq!(fs::read_to_string(&current).unwrap(), "state-1 format 2\n");
+    for (flag, name) in [("--store-format=1", "state-2"), ("--store-format=2", "state-2 format 2")]
+    {
+        cluster.stop(0).await;
+        cluster.set_own_flags(0, &[flag]);
+        cluster.restart(&[0]).await.unwrap();
+        assert_eq!(told(&mut as_root(&cluster).await).await.unwrap(), expected, "{flag}");
+        assert_eq!(fs::read_to_string(&current).unwrap().trim(), name);
+    }
+}
+
 /// The first segment of the log.
 fn segment(data_dir: &Path) -> PathBuf {
     let files = fs::read_dir(data_dir.join("log")).unwrap();

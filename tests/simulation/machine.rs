@@ -377,7 +377,8 @@ impl Machine {
 
     fn generation(&self) -> u64 {
         let current = fs::read_to_string(self.state_dir().join("CURRENT")).unwrap_or_default();
-        current.trim().trim_start_matches("state-").parse().unwrap_or(1)
+        let name = current.split_whitespace().next().unwrap_or_default();
+        name.trim_start_matches("state-").parse().unwrap_or(1)
     }
 }
 

@@ -253,6 +253,9 @@ fn settings(raw: &RawConfig) -> Result<Settings, Error> {
             return Err(out_of_range(raw, flag, why));
         }
     }
+    if !(1..=2).contains(&settings.store_format) {
+        return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
+    }
     if settings.max_learners < 0 {
         return Err(Error::NegativeLearners);
     }

@@ -3,13 +3,12 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, WriteBatch};
+use rocksdb::DBRawIterator;
 
 use super::{
     Caching, Census, Cursor, End, Error, Found, KeyChange, Lookups, Rows, Scope, Snapshot,
     cursor::Overlay,
     newest::{Change, Fingerprint},
-    sizes::Counted,
     snapshot,
     tables::{self, MetaKey, Table},
 };
@@ -53,8 +52,8 @@ impl<'a> Batch<'a> {
         self.note(table, key, |_| Change::Added);
     }
 
-    /// Puts a version of a user key that is newer than all its others, and is soon looked for. `key`
-    /// is [`tables::escaped`].
+    /// Puts a version of a user key that is newer than all its others, and is soon looked for.
+    /// `key` is [`tables::escaped`].
     pub fn put_newest(&mut self, key: &[u8], at: Revision, row: Bytes) {
         let row_key = tables::version_key(key, at);
         self.changes.insert(Table::Versions.key(&row_key), Some(row.clone()));
@@ -96,22 +95,15 @@ impl<'a> Batch<'a> {
     /// Stores all changes or none, in the store that the snapshot was taken from: if another
     /// snapshot was installed meanwhile, they are lost with that store.
     pub fn write(self) -> Result<(), Error> {
-        let (mut batch, mut rows) = (WriteBatch::default(), Counted::default());
         // A witness drops what a change of the cluster did to the keys.
         let scope = self.snapshot.scope();
-        for (key, value) in self.changes.iter().filter(|(key, _)| scope.has(key)) {
-            rows.add(key, value.as_ref().map_or(0, |value| key.len() + value.len()));
-            match value {
-                Some(value) => batch.put(key, value),
-                None => batch.delete(key),
-            }
-        }
+        let rows = self.changes.iter().filter(|(key, _)| scope.has(key));
         let generation = self.snapshot.generation();
         generation.census.note(self.key_changes);
         for (key, change) in self.version_changes {
             generation.newest.note(key, change);
         }
-        let written = generation.write_counted(batch, rows);
+        let written = generation.write(rows.map(|(key, value)| (key.as_slice(), value.as_deref())));
         self.snapshot.outdate();
         written
     }

@@ -6,9 +6,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, ReadOptions};
 
-use super::{Error, Snapshot, engine::engine_error, tables::Table};
+use super::{Caching, Error, Snapshot, tables::Table, walker::Walker};
 
 /// A batch's changes: full keys with their new value, or `None` for a removed row.
 pub(super) type Overlay = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -30,7 +29,7 @@ pub struct Cursor<'a> {
     table: Table,
     /// The first full key after the rows.
     end: Vec<u8>,
-    stored: DBRawIterator<'a>,
+    stored: Walker<'a>,
     overlay: Option<&'a Overlay>,
     changed: btree_map::Range<'a, Vec<u8>, Option<Bytes>>,
     next_changed: Option<(&'a [u8], &'a Option<Bytes>)>,
@@ -70,29 +69,27 @@ impl<'a> Cursor<'a> {
         (table, end): (Table, End<'_>),
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
-        Cursor::with(ReadOptions::default(), snapshot, (table, end), overlay)
+        Cursor::with(Caching::Fill, snapshot, (table, end), overlay)
     }
 
     /// For a single pass over everything, which must not push out of the cache what requests need.
     pub(super) fn aside(snapshot: &'a Snapshot, table: Table) -> Cursor<'a> {
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        Cursor::with(options, snapshot, (table, End::OfTable), None)
+        Cursor::with(Caching::Spare, snapshot, (table, End::OfTable), None)
     }
 
     fn with(
-        mut options: ReadOptions,
+        caching: Caching,
         snapshot: &'a Snapshot,
         (table, end): (Table, End<'_>),
         overlay: Option<&'a Overlay>,
     ) -> Cursor<'a> {
         let end = end.key(table);
-        options.set_iterate_upper_bound(end.as_slice());
+        let stored = Walker::new(snapshot, caching, Some(end.clone()));
         Cursor {
             snapshot,
             table,
             end,
-            stored: snapshot.raw_iterator(options),
+            stored,
             overlay,
             changed: NO_OVERLAY.range::<[u8], _>(..),
             next_changed: None,
@@ -115,7 +112,7 @@ impl<'a> Cursor<'a> {
     pub fn step(&mut self) -> Result<(), Error> {
         self.snapshot.check_wanted()?;
         match self.at {
-            At::Stored => self.stored.next(),
+            At::Stored => self.stored.step(),
             At::Changed(..) => self.step_changed(),
             At::End => return Ok(()),
         }
@@ -125,7 +122,7 @@ impl<'a> Cursor<'a> {
     /// Key and value of the current row; `None` after the last one.
     pub fn row(&self) -> Option<(&[u8], &[u8])> {
         let (key, value) = match self.at {
-            At::Stored => self.stored.item()?,
+            At::Stored => self.stored.row()?,
             At::Changed(key, value) => (key, value),
             At::End => return None,
         };
@@ -152,7 +149,7 @@ impl<'a> Cursor<'a> {
         loop {
             let stored = self.stored.key();
             if stored.is_none() {
-                self.stored.status().map_err(engine_error)?;
+                self.stored.status()?;
             }
             let Some((key, value)) = self.next_changed else {
                 self.at = if stored.is_some() { At::Stored } else { At::End };
@@ -163,7 +160,7 @@ impl<'a> Cursor<'a> {
                     self.at = At::Stored;
                     return Ok(());
                 }
-                Some(stored) if stored == key => self.stored.next(),
+                Some(stored) if stored == key => self.stored.step(),
                 Some(_) | None => {}
             }
             match value {

@@ -1,6 +1,6 @@
 //! The directory of a store: `state-<n>/` for each generation, and the file `CURRENT` that names
 //! the current one. `CURRENT` is replaced by a rename, so a crash leaves either the old name or the
-//! new one.
+//! new one. From format 2 on the name is followed by ` format <n>`, which older programs refuse.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -8,11 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Error, engine::files_error};
+use super::{Error, Format, engine::files_error};
 
 const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";
 const PREFIX: &str = "state-";
+const BEFORE_FORMAT: &str = " format ";
 
 /// Locked while a process has the store open.
 const LOCK: &str = "LOCK";
@@ -39,18 +40,26 @@ impl Directory {
         self.path.join(format!("{PREFIX}{number}"))
     }
 
-    /// The current generation; `None` if there is none yet.
-    pub(super) fn current(&self) -> Result<Option<u64>, Error> {
+    /// The current generation and its format; `None` if there is none yet.
+    pub(super) fn current(&self) -> Result<Option<(u64, Format)>, Error> {
         let path = self.path.join(CURRENT);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(files_error(&path, &error)),
         };
-        match text.trim_end().strip_prefix(PREFIX).and_then(|number| number.parse().ok()) {
-            Some(number) => Ok(Some(number)),
-            None => Err(Error::Files { path, what: format!("names no generation: {text:?}") }),
-        }
+        let line = text.trim_end();
+        let (name, format) = line.split_once(BEFORE_FORMAT).unwrap_or((line, "1"));
+        let number = name.strip_prefix(PREFIX).and_then(|number| number.parse().ok());
+        let what = match (number, format.parse().ok().and_then(Format::of)) {
+            (Some(number), Some(format)) => return Ok(Some((number, format))),
+            (None, _) => format!("names no generation: {text:?}"),
+            (Some(_), None) => format!(
+                "names a store of format {format}; this program reads formats 1 to {}",
+                Format::NEWEST as u64
+            ),
+        };
+        Err(Error::Files { path, what })
     }
 
     /// All generations that have a directory.
@@ -79,7 +88,7 @@ impl Directory {
     /// Durable on return. `step` is called after each step, since a crash could follow it.
     pub(super) fn make_current(
         &self,
-        number: u64,
+        (number, format): (u64, Format),
         step: &mut dyn FnMut(&'static str),
     ) -> Result<(), Error> {
         let next = self.path.join(CURRENT_NEXT);
@@ -89,7 +98,10 @@ impl Directory {
             step("generation named");
             let mut file = File::create(&next)?;
             step("next CURRENT created");
-            writeln!(file, "{PREFIX}{number}")?;
+            match format {
+                Format::One => writeln!(file, "{PREFIX}{number}")?,
+                Format::Two => writeln!(file, "{PREFIX}{number}{BEFORE_FORMAT}{}", format as u64)?,
+            }
             file.sync_all()?;
             step("next CURRENT written");
             fs::rename(&next, self.path.join(CURRENT))?;

@@ -1,62 +1,28 @@
-//! RocksDB as this store uses it: its options, and the generations that snapshots replace.
+//! Opening and creating the generations of a store.
 
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
 };
 
-use nix::sys::resource::{Resource, getrlimit};
-use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions,
-    DB, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME, Env, FlushOptions, Options, SliceTransform, WriteBatch,
-    WriteOptions, properties,
-};
+use rocksdb::{DB, Env, Options};
 
 use super::{
-    Census, Error, Place, Sizes,
+    Error, Format, Place,
     directory::Directory,
-    newest::Newest,
-    observe::observed,
-    sizes::{Account, Counted},
-    tables::{self, FORMAT, MetaKey, Table},
+    families::Families,
+    generation::Generation,
+    tables::{FORMAT, MetaKey, Table},
+    tuning::Tuning,
 };
 use base::types::LogId;
-
-/// Bytes of file blocks kept in memory, including indexes and filters: a quarter of the GiB that a
-/// member may use in total.
-const BLOCK_CACHE_BYTES: usize = 256 << 20;
-
-/// Bytes of changes kept in memory before they are written to a file, for each of up to
-/// [`WRITE_BUFFERS`] buffers.
-const WRITE_BUFFER_BYTES: usize = 64 << 20;
-
-/// Writes wait when this many buffers are full, so that memory stays bounded on a slow disk.
-const WRITE_BUFFERS: i32 = 4;
-
-/// Threads that flush and compact: as many as the smallest supported machine has cores.
-const BACKGROUND_JOBS: i32 = 2;
-
-/// Adjacent removed rows from which on RocksDB gets rid of them soon, not just when it gets to
-/// them: a read there steps over them one by one, which takes some milliseconds for this many. With
-/// a much lower number, files would be rewritten for everyday removals.
-pub(super) const REMOVED_HEAP: usize = 64 << 10;
-
-/// One in this many of the files that the process may open is kept open by a generation: the rest
-/// is for the log, other members and clients.
-const OPEN_FILES_PART: u64 = 8;
-
-/// Files from which on all stay open, enough for 256 GiB: looking for an open one costs each read a
-/// little.
-const OPEN_FILES_ENOUGH: u64 = 4096;
 
 /// Opens the generations of one place.
 pub(super) struct Engine {
     place: Where,
-    cache: Cache,
+    /// Of the generations that it creates.
+    pub(super) format: Format,
+    tuning: Tuning,
 }
 
 enum Where {
@@ -64,50 +30,33 @@ enum Where {
     Memory,
 }
 
-/// One RocksDB. Installing a snapshot creates a new one.
-pub(super) struct Generation {
-    // Fields are dropped in this order: the files may be removed only after RocksDB has closed
-    // them.
-    pub(super) db: DB,
-    files: Files,
-    number: u64,
-    account: Account,
-    pub(super) census: Census,
-    pub(super) newest: Newest,
-    durable: Mutex<Option<LogId>>,
-}
-
-/// Removes the files of a retired generation once it is no longer read.
-struct Files {
-    path: Option<PathBuf>,
-    retired: AtomicBool,
-}
-
 impl Engine {
-    pub(super) fn new(place: Place<'_>) -> Result<Engine, Error> {
+    pub(super) fn new(place: Place<'_>, format: Format) -> Result<Engine, Error> {
         let place = match place {
             Place::Directory(path) => Where::Directory(Directory::open(path)?),
             Place::Memory => Where::Memory,
         };
-        Ok(Engine { place, cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES) })
+        Ok(Engine { place, format, tuning: Tuning::new() })
     }
 
-    /// The generation that was current when the store was last open, with its number.
-    pub(super) fn open_current(&self) -> Result<(Generation, u64), Error> {
-        let Where::Directory(directory) = &self.place else {
-            return Ok((self.create(1)?, 1));
-        };
-        if let Some(number) = directory.current()? {
+    /// The generation that was current when the store was last open, in this engine's format or a
+    /// later one. `step` is called after each step of a conversion, since a crash could follow it.
+    pub(super) fn open_current(
+        &self,
+        step: &mut dyn FnMut(&'static str),
+    ) -> Result<Generation, Error> {
+        let Where::Directory(directory) = &self.place else { return self.create(1) };
+        if let Some((number, noted)) = directory.current()? {
             directory.remove_others(number)?;
-            let path = directory.generation(number);
-            return Ok((self.open(Some(path), number)?, number));
+            let generation = self.open(&self.options()?, directory.generation(number), number)?;
+            return self.convert(generation, noted, step);
         }
         self.check_never_used(directory)?;
         directory.remove_others(0)?;
         let first = self.create(1)?;
         first.flush()?;
-        directory.make_current(1, &mut |_| ())?;
-        Ok((first, 1))
+        self.make_current(&first, &mut |_| ())?;
+        Ok(first)
     }
 
     /// The current generation as it was at the last moment for which all files are there, if
@@ -115,15 +64,16 @@ impl Engine {
     pub(super) fn open_earlier(
         &self,
         is_early_enough: impl FnOnce(LogId) -> bool,
-    ) -> Result<(Generation, u64), Error> {
-        let Where::Directory(directory) = &self.place else { return self.open_current() };
-        let Some(number) = directory.current()? else { return self.open_current() };
+    ) -> Result<Generation, Error> {
+        let step = &mut |_| ();
+        let Where::Directory(directory) = &self.place else { return self.open_current(step) };
+        let Some((number, noted)) = directory.current()? else { return self.open_current(step) };
         let path = directory.generation(number);
         let best_efforts = "best_efforts_recovery=true";
         let options = self.options()?.get_options_from_string(best_efforts);
         let options = options.map_err(engine_error)?;
         // Opening it for writing removes the files that did not exist at that moment.
-        let seen = Generation::look(&options, path.clone(), number)?;
+        let seen = self.look(&options, path.clone(), number)?;
         seen.check_format()?;
         if !seen.read_applied()?.is_some_and(is_early_enough) {
             let what = "lacks files, and the log does not reach back to when it had all".into();
@@ -131,7 +81,29 @@ impl Engine {
         }
         drop(seen);
         directory.remove_others(number)?;
-        Ok((Generation::open(&options, Some(path), number)?.durable_as_read()?, number))
+        self.convert(self.open(&options, path, number)?, noted, step)
+    }
+
+    /// Brings a generation up to this engine's format; `noted` is what its directory says of it.
+    fn convert(
+        &self,
+        mut generation: Generation,
+        noted: Format,
+        step: &mut dyn FnMut(&'static str),
+    ) -> Result<Generation, Error> {
+        let found = generation.families.format();
+        let format = if found == Format::Two { found } else { self.format };
+        // First, so that no older program opens it from here on.
+        if let Where::Directory(directory) = &self.place
+            && noted != format
+        {
+            directory.make_current((generation.number(), format), step)?;
+        }
+        if found != format {
+            generation.add_family(&self.tuning.revisions())?;
+            step("family added");
+        }
+        generation.ready()
     }
 
     /// If no generation is marked as current, there may only be the remains of an interrupted first
@@ -146,7 +118,7 @@ impl Engine {
             if number != 1 {
                 return Err(lost);
             }
-            let first_start = match self.open(Some(path), number) {
+            let first_start = match self.open(&self.options()?, path, number) {
                 Ok(generation) => generation.read_applied()?.is_none(),
                 // Interrupted before RocksDB had created its files.
                 Err(_) => true,
@@ -170,62 +142,50 @@ impl Engine {
         };
         let mut options = self.options()?;
         options.create_if_missing(true);
+        options.create_missing_column_families(true);
         options.set_error_if_exists(true);
-        let generation = Generation::open(&options, path, number)?;
-        let format = (Table::Meta.key(&MetaKey::Format.key()), FORMAT.to_be_bytes());
-        let mut batch = WriteBatch::default();
-        batch.put(format.0, format.1);
-        generation.write(batch)?;
+        let place = path.as_deref().unwrap_or(Path::new("/state"));
+        let families = Families::of_empty(self.format);
+        let db = DB::open_cf_descriptors(&options, place, self.tuning.of(&families, self.format));
+        let db = db.map_err(|error| files_error(place, &error))?;
+        let generation = Generation::of(db, families, path, number).ready()?;
+        let (key, format) = (Table::Meta.key(&MetaKey::Format.key()), FORMAT.to_be_bytes());
+        generation.write([(key.as_slice(), Some(format.as_slice()))].into_iter())?;
         Ok(generation)
     }
 
-    fn open(&self, path: Option<PathBuf>, number: u64) -> Result<Generation, Error> {
-        let generation = Generation::open(&self.options()?, path, number)?;
+    fn open(&self, options: &Options, path: PathBuf, number: u64) -> Result<Generation, Error> {
+        let families = Families::list(options, &path)?;
+        let db = DB::open_cf_descriptors(options, &path, self.tuning.of(&families, self.format));
+        let db = db.map_err(|error| files_error(&path, &error))?;
+        let generation = Generation::of(db, families, Some(path), number);
         generation.check_format()?;
-        generation.durable_as_read()
+        Ok(generation)
+    }
+
+    /// Opens a generation without changing any file.
+    fn look(&self, options: &Options, path: PathBuf, number: u64) -> Result<Generation, Error> {
+        let families = Families::list(options, &path)?;
+        let tuned = self.tuning.of(&families, self.format);
+        let db = DB::open_cf_descriptors_read_only(options, &path, tuned, false);
+        let db = db.map_err(|error| files_error(&path, &error))?;
+        Ok(Generation::of(db, families, Some(path), number))
     }
 
     pub(super) fn make_current(
         &self,
-        number: u64,
+        generation: &Generation,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<(), Error> {
+        let current = (generation.number(), generation.families.format());
         match &self.place {
-            Where::Directory(directory) => directory.make_current(number, step),
+            Where::Directory(directory) => directory.make_current(current, step),
             Where::Memory => Ok(()),
         }
     }
 
     fn options(&self) -> Result<Options, Error> {
-        let mut blocks = BlockBasedOptions::default();
-        blocks.set_block_cache(&self.cache);
-        blocks.set_bloom_filter(10.0, false);
-        blocks.set_cache_index_and_filter_blocks(true);
-        blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        blocks.set_block_size(16 << 10);
-        blocks.set_format_version(5);
-
-        let mut options = Options::default();
-        options.set_block_based_table_factory(&blocks);
-        let in_domain = |key: &[u8]| tables::of_all_versions(key).is_some();
-        options.set_prefix_extractor(SliceTransform::create(
-            "orrery.user-key",
-            |key| tables::of_all_versions(key).unwrap_or(key),
-            Some(in_domain),
-        ));
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-        options.set_max_write_buffer_number(WRITE_BUFFERS);
-        options.set_max_background_jobs(BACKGROUND_JOBS);
-        options.set_level_compaction_dynamic_level_bytes(true);
-        // The first levels are rewritten soon, so compressing them costs more than it saves.
-        let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
-        options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
-        // Deletions also count if they are only half of the rows around them.
-        options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
-        options.set_bytes_per_sync(1 << 20);
-        options.set_max_open_files(open_files_max());
-        options.set_max_log_file_size(16 << 20);
-        options.set_keep_log_file_num(4);
+        let mut options = Tuning::database();
         if matches!(self.place, Where::Memory) {
             options.set_env(&Env::mem_env().map_err(engine_error)?);
         }
@@ -233,161 +193,10 @@ impl Engine {
     }
 }
 
-/// The limit in RocksDB's terms, where -1 means no limit.
-fn open_files_max() -> i32 {
-    // If the limit is unknown, the usual default.
-    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(limit, _)| limit);
-    let part = Some(limit / OPEN_FILES_PART).filter(|part| *part < OPEN_FILES_ENOUGH);
-    part.and_then(|part| i32::try_from(part).ok()).unwrap_or(-1)
-}
-
-impl Generation {
-    fn open(options: &Options, path: Option<PathBuf>, number: u64) -> Result<Generation, Error> {
-        let place = path.as_deref().unwrap_or(Path::new("/state"));
-        let rows = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, options.clone());
-        let db = DB::open_cf_descriptors(options, place, [rows])
-            .map_err(|error| Error::Files { path: place.into(), what: error.to_string() })?;
-        // A memtable is written to a file once a reader has found this many removed rows in it.
-        let heap = REMOVED_HEAP.to_string();
-        db.set_options(&[("memtable_op_scan_flush_trigger", heap.as_str())])
-            .map_err(engine_error)?;
-        Ok(Generation::of(db, path, number))
-    }
-
-    /// Opens a generation without changing any file.
-    fn look(options: &Options, path: PathBuf, number: u64) -> Result<Generation, Error> {
-        let rows = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, options.clone());
-        let db = DB::open_cf_descriptors_read_only(options, &path, [rows], false)
-            .map_err(|error| Error::Files { path: path.clone(), what: error.to_string() })?;
-        Ok(Generation::of(db, Some(path), number))
-    }
-
-    fn of(db: DB, path: Option<PathBuf>, number: u64) -> Generation {
-        let files = Files { path, retired: AtomicBool::new(false) };
-        let (account, durable) = (Account::default(), Mutex::new(None));
-        let (census, newest) = (Census::default(), Newest::default());
-        Generation { db, files, number, account, census, newest, durable }
-    }
-
-    /// For a generation that was just opened: there is no write-ahead log, so everything that can
-    /// be read now has come from files.
-    fn durable_as_read(self) -> Result<Generation, Error> {
-        let applied = self.read_applied()?;
-        *self.durable.lock().unwrap_or_else(PoisonError::into_inner) = applied;
-        Ok(self)
-    }
-
-    pub(super) fn number(&self) -> u64 {
-        self.number
-    }
-
-    /// Writes without a log of its own: the Raft log holds what a crash loses here.
-    pub(super) fn write(&self, batch: WriteBatch) -> Result<(), Error> {
-        let counted = Counted::of(&batch);
-        self.write_counted(batch, counted)
-    }
-
-    pub(super) fn write_counted(&self, batch: WriteBatch, rows: Counted) -> Result<(), Error> {
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        observed(|| self.db.write_opt(batch, &options)).map_err(engine_error)?;
-        self.account.wrote(rows);
-        self.check_background()
-    }
-
-    /// A flush or compaction that failed in the background would otherwise show only once all
-    /// buffers are full.
-    fn check_background(&self) -> Result<(), Error> {
-        match self.db.property_int_value(properties::BACKGROUND_ERRORS).map_err(engine_error)? {
-            None | Some(0) => Ok(()),
-            Some(count) => Err(Error::Engine(format!("{count} background jobs have failed"))),
-        }
-    }
-
-    pub(super) fn flush(&self) -> Result<(), Error> {
-        let applied = self.read_applied()?;
-        let mut options = FlushOptions::default();
-        options.set_wait(true);
-        self.db.flush_opt(&options).map_err(engine_error)?;
-        let mut durable = self.durable.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = |id: &Option<LogId>| id.map(|id| id.index);
-        if index(&applied) > index(&durable) {
-            *durable = applied;
-        }
-        Ok(())
-    }
-
-    pub(super) fn durable(&self) -> Option<LogId> {
-        *self.durable.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn sizes(&self) -> Sizes {
-        self.account.sizes(&self.db)
-    }
-
-    pub(super) fn file_bytes(&self) -> u64 {
-        self.db.property_int_value(properties::TOTAL_SST_FILES_SIZE).ok().flatten().unwrap_or(0)
-    }
-
-    pub(super) fn reclaim(&self) -> Result<(), Error> {
-        self.flush()?;
-        let mut options = CompactOptions::default();
-        // Other compactions may continue meanwhile, and the last level is rewritten, too: it holds
-        // most of the removed rows.
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
-        self.check_background()
-    }
-
-    pub(super) fn let_compact(&self, allowed: bool) -> Result<(), Error> {
-        let disabled = if allowed { "false" } else { "true" };
-        let set = self.db.set_options(&[("disable_auto_compactions", disabled)]);
-        set.map_err(engine_error)
-    }
-
-    /// This generation is not opened again: its files are removed with its last reader.
-    pub(super) fn retire(&self) {
-        self.files.retired.store(true, Ordering::Relaxed);
-    }
-
-    fn read_applied(&self) -> Result<Option<LogId>, Error> {
-        let key = Table::Meta.key(&MetaKey::Applied.key());
-        let Some(row) = self.db.get(key).map_err(engine_error)? else { return Ok(None) };
-        let (id, _) = tables::decode_log_id(&row).ok_or_else(|| Table::Meta.corrupt("log id"))?;
-        Ok(Some(id))
-    }
-
-    pub(super) fn check_format(&self) -> Result<(), Error> {
-        let path = self.files.path.clone().unwrap_or_default();
-        let row = self.db.get(Table::Meta.key(&MetaKey::Format.key())).map_err(engine_error)?;
-        let number = row.as_deref().and_then(|row| row.try_into().ok()).map(u64::from_be_bytes);
-        match number {
-            Some(FORMAT) => Ok(()),
-            Some(other) => Err(Error::Files {
-                path,
-                what: format!("is of format {other}; this program reads format {FORMAT}"),
-            }),
-            None => Err(Error::Files { path, what: "does not say which format it is of".into() }),
-        }
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        if let Some(path) = &self.path
-            && self.retired.load(Ordering::Relaxed)
-        {
-            // Files that cannot be removed now are removed at the next start.
-            let _ = fs::remove_dir_all(path);
-        }
-    }
-}
-
 pub(super) fn engine_error(error: rocksdb::Error) -> Error {
     Error::Engine(error.to_string())
 }
 
-pub(super) fn files_error(path: &Path, error: &std::io::Error) -> Error {
+pub(super) fn files_error(path: &Path, error: &impl ToString) -> Error {
     Error::Files { path: path.into(), what: error.to_string() }
 }

@@ -2,9 +2,12 @@
 //! how large any is, and so bounds no memory.
 
 use bytes::{Bytes, BytesMut};
-use rocksdb::{DBRawIterator, ReadOptions};
+use rocksdb::ReadOptions;
 
-use super::{Caching, Error, Snapshot, cursor::Overlay, engine::engine_error, tables::Table};
+use super::{
+    Caching, End, Error, Snapshot, cursor::Overlay, engine::engine_error, tables::Table,
+    walker::Walker,
+};
 
 /// Rows to step over before a seek, removed ones included: a seek costs about as much.
 const STEPS_MAX: u64 = 8;
@@ -32,10 +35,9 @@ pub struct Lookups<'a> {
     /// The full key of the row that is read.
     key: Vec<u8>,
     copies: Copies,
-    caching: Caching,
     options: ReadOptions,
-    /// Made for the first row that has neighbours.
-    walker: Option<DBRawIterator<'a>>,
+    /// For rows that have neighbours.
+    walker: Walker<'a>,
 }
 
 /// Memory for rows. Small ones share allocations, which grow with what has been read: a few rows
@@ -71,7 +73,8 @@ impl<'a> Lookups<'a> {
         let mut options = snapshot.options();
         options.fill_cache(caching == Caching::Fill);
         let (key, copies) = (table.key(&[]), Copies::default());
-        Lookups { snapshot, overlay, key, copies, caching, options, walker: None }
+        let walker = Walker::new(snapshot, caching, Some(End::OfTable.key(table)));
+        Lookups { snapshot, overlay, key, copies, options, walker: walker.impatient(STEPS_MAX) }
     }
 
     /// The row with this key, if there is one.
@@ -88,7 +91,8 @@ impl<'a> Lookups<'a> {
         if let Some(row) = self.walk_to(neighbours) {
             return Ok(Some(row));
         }
-        let row = self.snapshot.generation().db.get_pinned_opt(&self.key, &self.options);
+        let (generation, key) = (self.snapshot.generation(), &self.key);
+        let row = generation.db.get_pinned_cf_opt(generation.family(key), key, &self.options);
         Ok(row.map_err(engine_error)?.map(|row| self.copies.of(&row)))
     }
 
@@ -100,21 +104,16 @@ impl<'a> Lookups<'a> {
             Neighbours::Follow => 0,
             Neighbours::Precede => STEPS_MAX,
         };
-        let walker = self.walker.get_or_insert_with(|| {
-            let mut options = ReadOptions::default();
-            options.fill_cache(self.caching == Caching::Fill);
-            options.set_max_skippable_internal_keys(STEPS_MAX);
-            self.snapshot.raw_iterator(options)
-        });
+        let walker = &mut self.walker;
         for _ in 0..steps {
-            match walker.item() {
-                Some((at, row)) if at < key && row.len() < LARGE_ROW_BYTES => walker.next(),
+            match walker.row() {
+                Some((at, row)) if at < key && row.len() < LARGE_ROW_BYTES => walker.step(),
                 Some(_) | None => break,
             }
         }
         if walker.key() != Some(key) {
             walker.seek(key);
         }
-        walker.item().filter(|(at, _)| *at == key).map(|(_, row)| self.copies.of(row))
+        walker.row().filter(|(at, _)| *at == key).map(|(_, row)| self.copies.of(row))
     }
 }

@@ -1,9 +1,10 @@
 //! The part of the replicated state that a store has: all of it, or what the cluster knows about
 //! itself.
 
-use rocksdb::DBRawIterator;
-
-use super::tables::{MetaKey, Table};
+use super::{
+    tables::{MetaKey, Table},
+    walker::Walker,
+};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
@@ -27,12 +28,12 @@ impl Scope {
     }
 
     /// Moves on to the next row that belongs to the scope, unless the current one does.
-    pub(super) fn seek_next(self, rows: &mut DBRawIterator<'_>) {
+    pub(super) fn seek_next(self, rows: &mut Walker<'_>) {
         while let Some(key) = rows.key().filter(|key| !self.has(key)) {
             match key.first().copied().unwrap_or_default() {
-                table if table == Table::Meta as u8 => rows.next(),
+                table if table == Table::Meta as u8 => rows.step(),
                 // None of the table's rows belongs to it.
-                table => rows.seek([table + 1]),
+                table => rows.seek(&[table + 1]),
             }
         }
     }

@@ -14,9 +14,9 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use rocksdb::{DB, WriteBatch, properties};
+use rocksdb::{DB, properties};
 
-use super::{Sizes, tables::Table};
+use super::{Sizes, families::Families, tables::Table};
 
 /// Bytes between two marks in the account of what was written: this is its precision.
 const MARK_BYTES: u64 = 4 << 10;
@@ -26,6 +26,13 @@ const MARK_BYTES: u64 = 4 << 10;
 pub(super) struct Account {
     written: Mutex<Written>,
     files: Mutex<Option<(u64, Rows)>>,
+}
+
+/// A RocksDB, to be asked about all its families together.
+#[derive(Clone, Copy)]
+pub(super) struct Stored<'a> {
+    pub(super) db: &'a DB,
+    pub(super) families: &'a Families,
 }
 
 /// The number of rows, including deletions, and the bytes of the rows that are not deletions.
@@ -58,26 +65,18 @@ impl Account {
         lock(&self.written).add(counted.0);
     }
 
-    pub(super) fn sizes(&self, db: &DB) -> Sizes {
-        let files = self.files(db);
-        let buffered = self.buffered(db);
-        Rows {
-            rows: files.rows + buffered.rows,
-            deletions: files.deletions + buffered.deletions,
-            bytes: files.bytes + buffered.bytes,
-        }
-        .sizes()
+    pub(super) fn sizes(&self, stored: Stored<'_>) -> Sizes {
+        self.files(stored).plus(self.buffered(stored)).sizes()
     }
 
     /// What the files hold, which changes only with a flush or a compaction.
-    fn files(&self, db: &DB) -> Rows {
-        let version = number(db, properties::CURRENT_SUPER_VERSION_NUMBER);
+    fn files(&self, stored: Stored<'_>) -> Rows {
+        let version = stored.number(properties::CURRENT_SUPER_VERSION_NUMBER);
         let mut files = lock(&self.files);
         match *files {
             Some((of, rows)) if of == version => rows,
             Some(_) | None => {
-                let text = db.property_value(properties::AGGREGATED_TABLE_PROPERTIES);
-                let rows = parse(&text.ok().flatten().unwrap_or_default());
+                let rows = stored.in_files();
                 *files = Some((version, rows));
                 rows
             }
@@ -85,18 +84,41 @@ impl Account {
     }
 
     /// What is still only in memory.
-    fn buffered(&self, db: &DB) -> Rows {
-        let all = number(db, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
-            + number(db, properties::NUM_ENTRIES_IMM_MEM_TABLES);
-        let deletions = number(db, properties::NUM_DELETES_ACTIVE_MEM_TABLE)
-            + number(db, properties::NUM_DELETES_IMM_MEM_TABLES);
+    fn buffered(&self, stored: Stored<'_>) -> Rows {
+        let all = stored.number(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
+            + stored.number(properties::NUM_ENTRIES_IMM_MEM_TABLES);
+        let deletions = stored.number(properties::NUM_DELETES_ACTIVE_MEM_TABLE)
+            + stored.number(properties::NUM_DELETES_IMM_MEM_TABLES);
         let mut written = lock(&self.written);
         let Mark { rows, bytes, .. } = written.newest(all);
         Rows { rows, deletions: deletions.min(rows), bytes }
     }
 }
 
+impl Stored<'_> {
+    /// The sum of a property.
+    pub(super) fn number(self, name: &properties::PropName) -> u64 {
+        let of = |family| self.db.property_int_value_cf(family, name).ok().flatten();
+        self.families.all(self.db).filter_map(of).sum()
+    }
+
+    fn in_files(self) -> Rows {
+        let name = properties::AGGREGATED_TABLE_PROPERTIES;
+        let of = |family| self.db.property_value_cf(family, name).ok().flatten();
+        let each = self.families.all(self.db).filter_map(of).map(|text| parse(&text));
+        each.fold(Rows::default(), Rows::plus)
+    }
+}
+
 impl Rows {
+    fn plus(self, other: Rows) -> Rows {
+        Rows {
+            rows: self.rows + other.rows,
+            deletions: self.deletions + other.deletions,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+
     /// A deletion makes a row dead; it is not known which one, so an average size is assumed.
     fn sizes(self) -> Sizes {
         let puts = self.rows.saturating_sub(self.deletions);
@@ -158,13 +180,6 @@ fn between(before: Mark, after: Mark, all: u64) -> Mark {
 pub(super) struct Counted(Mark);
 
 impl Counted {
-    /// Counts a batch that was made elsewhere.
-    pub(super) fn of(batch: &WriteBatch) -> Counted {
-        let mut counted = Counted::default();
-        batch.iterate(&mut counted);
-        counted
-    }
-
     /// Counts a row, given its stored key and the length of key and value, or 0 for a deletion.
     pub(super) fn add(&mut self, key: &[u8], bytes: usize) {
         self.0.all += 1;
@@ -173,20 +188,6 @@ impl Counted {
             self.0.bytes += bytes as u64;
         }
     }
-}
-
-impl rocksdb::WriteBatchIterator for Counted {
-    fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.add(key, key.len() + value.len());
-    }
-
-    fn delete(&mut self, key: &[u8]) {
-        self.add(key, 0);
-    }
-}
-
-fn number(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
-    db.property_int_value(name).ok().flatten().unwrap_or(0)
 }
 
 /// Parses RocksDB's `name=value; name=value; …`. A missing name counts as 0: sizes are estimates,

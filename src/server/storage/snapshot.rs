@@ -11,7 +11,8 @@ use self_cell::self_cell;
 
 use super::{
     Batch, Caching, Census, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
-    engine::{Generation, engine_error},
+    engine::engine_error,
+    generation::Generation,
     latest::Latest,
     tables::{self, MetaKey, Table},
 };
@@ -138,15 +139,8 @@ impl Snapshot {
         options
     }
 
-    /// Walks all rows in order.
-    pub(super) fn raw_iterator(&self, mut options: ReadOptions) -> DBRawIterator<'_> {
-        options.set_snapshot(self.moment.owned.borrow_dependent());
-        options.set_total_order_seek(true);
-        self.generation().db.raw_iterator_opt(options)
-    }
-
-    /// An iterator for [`seek_version`]. It looks only into files whose filter may have the key, and
-    /// steps over no other key's removed rows.
+    /// An iterator for [`seek_version`]. It looks only into files whose filter may have the key,
+    /// and steps over no other key's removed rows.
     pub(super) fn version_seeker(&self) -> DBRawIterator<'_> {
         let mut options = self.options();
         options.set_prefix_same_as_start(true);
@@ -154,7 +148,8 @@ impl Snapshot {
     }
 
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let row = self.generation().db.get_pinned_opt(table.key(key), &self.options());
+        let (generation, key) = (self.generation(), table.key(key));
+        let row = generation.db.get_pinned_cf_opt(generation.family(&key), &key, &self.options());
         Ok(row.map_err(engine_error)?.map(|row| Bytes::copy_from_slice(&row)))
     }
 }

@@ -1,14 +1,13 @@
 //! Everything that is on disk, in one file: the tables, and the format of their keys and values.
 //!
-//! All tables share one RocksDB column family and are distinguished by the first byte of the key,
-//! so a crash leaves all tables at the same moment. The numbers here are on disk and never change.
-//! Integers in keys are big-endian, so that rows sort like numbers; integers in values are LEB128
-//! (`varint`).
+//! The first byte of a stored key is the number of its table; `families.rs` says where RocksDB
+//! keeps it. The numbers here are on disk and never change. Integers in keys are big-endian, so
+//! that rows sort like numbers; integers in values are LEB128 (`varint`).
 
 use crate::storage::Error;
 use base::types::{LeaseId, LogId, MemberId, Revision, SubRevision};
 
-/// The value of `MetaKey::Format`. A store with another number is not opened.
+/// The value of `MetaKey::Format`: that of the rows. A store with another number is not opened.
 pub(super) const FORMAT: u64 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -315,7 +314,8 @@ pub fn parse_version_key(row: &[u8]) -> Option<(&[u8], Revision)> {
 /// other rows. The filters of files are made of it.
 pub(super) fn of_all_versions(stored: &[u8]) -> Option<&[u8]> {
     let (shared, _) = stored.split_last_chunk::<8>()?;
-    (shared.first() == Some(&(Table::Versions as u8)) && shared.ends_with(&[0, 1])).then_some(shared)
+    (shared.first() == Some(&(Table::Versions as u8)) && shared.ends_with(&[0, 1]))
+        .then_some(shared)
 }
 
 /// The user key that was [`escaped`].

@@ -1,6 +1,7 @@
 //! The store as its users see it, even after crashes. A crash image is a copy of the directory made
 //! while the store is open, since closing RocksDB writes what a crash would lose.
 
+mod formats;
 pub(crate) mod removed;
 mod versions;
 
@@ -9,7 +10,7 @@ use std::{fs, path::Path};
 use bytes::Bytes;
 use tempfile::TempDir;
 
-use super::{Error, Import, Place, Position, Rows, Storage, tables::Table};
+use super::{Error, Format, Import, Place, Position, Rows, Storage, tables::Table};
 use base::types::LogId;
 
 fn position(index: u64) -> Position {
@@ -54,11 +55,7 @@ fn directory(of: &Path) -> TempDir {
 }
 
 fn transfer(from: &Storage, to: &Storage) -> Import {
-    let mut import = to.begin_import().unwrap();
-    for chunk in from.snapshot().export() {
-        import.chunk(chunk.unwrap()).unwrap();
-    }
-    import
+    to.copy_of(&from.snapshot()).unwrap()
 }
 
 #[test]
@@ -168,7 +165,7 @@ fn a_copy_that_lacks_files_opens_as_it_was_when_it_had_all() {
     assert!(matches!(ordinary, Error::Files { .. }), "{ordinary}");
 
     let mut asked = None;
-    let refused = Storage::open_earlier(copy.path(), |applied| {
+    let refused = Storage::open_earlier(copy.path(), Format::NEWEST, |applied| {
         asked = Some(applied);
         false
     });
@@ -176,7 +173,7 @@ fn a_copy_that_lacks_files_opens_as_it_was_when_it_had_all() {
     assert_eq!(asked, position(3).applied);
     assert_eq!(files(copy.path()), files(before.path()), "nothing was changed");
 
-    let earlier = Storage::open_earlier(copy.path(), |_| true).unwrap();
+    let earlier = Storage::open_earlier(copy.path(), Format::NEWEST, |_| true).unwrap();
     assert_eq!(earlier.snapshot().position().unwrap(), position(3));
     assert_eq!(earlier.durable(), position(3).applied);
     assert_eq!(rows(&earlier), expected);

@@ -7,12 +7,10 @@
 use std::sync::{Arc, Weak};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use rocksdb::{DBRawIterator, ReadOptions, WriteBatch};
 
 use super::{
-    Error, Position, Scope, Snapshot, Storage,
-    engine::{Generation, engine_error},
-    snapshot::Moment,
+    Caching, Error, Position, Scope, Snapshot, Storage, generation::Generation, snapshot::Moment,
+    walker::Walker,
 };
 
 /// Bytes at which a chunk is sent: enough that a checksum and a message per chunk cost nothing, few
@@ -63,21 +61,18 @@ impl<'a> Export<'a> {
     }
 
     fn chunk(&mut self, from: Vec<u8>) -> Result<Bytes, Error> {
-        let mut options = ReadOptions::default();
-        // A single pass over everything must not push out of the cache what requests need.
-        options.fill_cache(false);
         // An iterator keeps buffers alive that have been flushed meanwhile, so each chunk has its
         // own.
-        let mut rows = self.snapshot.raw_iterator(options);
+        let mut rows = Walker::new(self.snapshot, Caching::Spare, None);
         rows.seek(&from);
         self.scope.seek_next(&mut rows);
         let mut chunk = BytesMut::zeroed(CHECKSUM_BYTES);
         while chunk.len() < CHUNK_BYTES && put_row(&mut chunk, &rows) {
-            rows.next();
+            rows.step();
             skip_leases(&mut rows);
             self.scope.seek_next(&mut rows);
         }
-        rows.status().map_err(engine_error)?;
+        rows.status()?;
         let behind = || rows.key().map_or(vec![u8::MAX], <[u8]>::to_vec);
         self.next = (chunk.len() > CHECKSUM_BYTES).then(behind);
         self.checksum = crc32c::crc32c_append(self.checksum, &chunk[CHECKSUM_BYTES..]);
@@ -87,20 +82,20 @@ impl<'a> Export<'a> {
 }
 
 /// Does nothing in a release build.
-fn skip_leases(_rows: &mut DBRawIterator<'_>) {
+fn skip_leases(_rows: &mut Walker<'_>) {
     fail::fail_point!("leases-not-exported", |_| {
         while _rows
             .key()
             .is_some_and(|key| key.first() == Some(&(super::tables::Table::Leases as u8)))
         {
-            _rows.next();
+            _rows.step();
         }
     });
 }
 
 /// Adds the iterator's current row; `false` if there is none.
-fn put_row(chunk: &mut BytesMut, rows: &DBRawIterator<'_>) -> bool {
-    let Some((key, value)) = rows.item() else { return false };
+fn put_row(chunk: &mut BytesMut, rows: &Walker<'_>) -> bool {
+    let Some((key, value)) = rows.row() else { return false };
     for part in [key, value] {
         chunk.put_u32(u32::try_from(part.len()).expect("RocksDB's own limit on a key or value"));
         chunk.put_slice(part);
@@ -148,9 +143,10 @@ impl Import {
             return Err(Error::Import("a chunk is damaged or out of order"));
         }
         self.complete = rows.is_empty();
-        let (batch, last_key) = parse_rows(rows, self.storage.scope)?;
-        self.generation.write(batch)?;
-        if let Some(last_key) = last_key {
+        let rows = parse_rows(rows)?;
+        let kept = rows.iter().filter(|(key, _)| self.storage.scope.has(key));
+        self.generation.write(kept.map(|(key, value)| (*key, Some(*value))))?;
+        if let Some((last_key, _)) = rows.last() {
             self.last_key = Bytes::copy_from_slice(last_key);
         }
         Ok(())
@@ -196,8 +192,10 @@ impl Drop for Import {
     }
 }
 
-/// The rows that belong to the scope, and the last key of all.
-fn parse_rows(mut rest: &[u8], scope: Scope) -> Result<(WriteBatch, Option<&[u8]>), Error> {
+/// A stored key and its value.
+type Row<'a> = (&'a [u8], &'a [u8]);
+
+fn parse_rows(mut rest: &[u8]) -> Result<Vec<Row<'_>>, Error> {
     let mut part = || -> Result<Option<&[u8]>, Error> {
         if rest.is_empty() {
             return Ok(None);
@@ -208,16 +206,13 @@ fn parse_rows(mut rest: &[u8], scope: Scope) -> Result<(WriteBatch, Option<&[u8]
         rest = behind;
         Ok(Some(part))
     };
-    let (mut batch, mut last_key) = (WriteBatch::default(), None);
+    let mut rows = Vec::new();
     while let Some(key) = part()? {
-        last_key = Some(key);
         let value = part()?.ok_or(Error::Import("a row is cut off"))?;
         if key.is_empty() {
             return Err(Error::Import("a row has no key"));
         }
-        if scope.has(key) {
-            batch.put(key, value);
-        }
+        rows.push((key, value));
     }
-    Ok((batch, last_key))
+    Ok(rows)
 }

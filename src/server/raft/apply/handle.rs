@@ -133,7 +133,9 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     ) -> io::Result<()> {
         let import = match snapshot {
             SnapshotData::Incoming(import) => import,
-            SnapshotData::Outgoing(picture) => copy(&picture.store, &self.storage)?,
+            SnapshotData::Outgoing(picture) => {
+                self.storage.copy_of(&picture.store).map_err(io::Error::other)?
+            }
         };
         let position = Position {
             applied: meta.last_log_id.as_ref().map(log_id_from_open),
@@ -157,15 +159,6 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
             snapshot: SnapshotData::Outgoing(picture),
         }))
     }
-}
-
-/// A picture of one store as what another one has received.
-fn copy(picture: &storage::Snapshot, to: &Storage) -> io::Result<storage::Import> {
-    let mut import = to.begin_import().map_err(io::Error::other)?;
-    for chunk in picture.export() {
-        import.chunk(chunk.map_err(io::Error::other)?).map_err(io::Error::other)?;
-    }
-    Ok(import)
 }
 
 /// Builds what openraft calls a snapshot: makes the state durable, so that the log may be purged.

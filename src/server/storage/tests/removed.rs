@@ -6,8 +6,8 @@ use crate::{
     lease::table,
     storage::{
         Batch, End, Place, Rows, Storage,
-        engine::REMOVED_HEAP,
         tables::{self, Table},
+        tuning::REMOVED_HEAP,
     },
 };
 use base::types::{LeaseId, Revision};
@@ -121,7 +121,7 @@ fn heaps_of_removed_rows_are_soon_gone_from_the_files() {
     // The first write afterwards notices that the memtable must be flushed, and the second one
     // triggers it.
     for _ in 0..2 {
-        change(&storage, |batch| batch.put(Table::Revisions, b"any", "row"));
+        change(&storage, |batch| batch.put(Table::Leases, b"any", "row"));
     }
     let all_is_done = WaitForCompactOptions::default();
     storage.shared.current.load().db.wait_for_compact(&all_is_done).unwrap();

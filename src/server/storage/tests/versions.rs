@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::open;
 use crate::storage::{
-    Caching, Neighbours, Rows, Storage,
+    Caching, Format, Neighbours, Place, Rows, Storage,
     tables::{self, Table},
 };
 use base::types::Revision;
@@ -66,7 +66,7 @@ fn change() -> impl Strategy<Value = Change> {
     let version = (key(), 1..=REVISIONS).prop_map(|(key, at)| version_key(key, at));
     let row = prop_oneof![
         4 => version.prop_map(|key| (Table::Versions, key)),
-        1 => key().prop_map(|key| (Table::Revisions, key.to_vec())),
+        3 => key().prop_map(|key| (Table::Revisions, key.to_vec())),
         1 => key().prop_map(|key| (Table::Leases, key.to_vec())),
     ];
     let value = prop_oneof![
@@ -81,7 +81,7 @@ fn step() -> impl Strategy<Value = (Vec<Change>, Afterwards)> {
         2 => Just(Afterwards::GoOn),
         3 => Just(Afterwards::Flush),
         1 => Just(Afterwards::Compact),
-        1 => Just(Afterwards::Reopen),
+        2 => Just(Afterwards::Reopen),
     ];
     (prop::collection::vec(change(), 0..8), afterwards)
 }
@@ -150,7 +150,8 @@ proptest! {
         steps in prop::collection::vec(step(), 1..12),
     ) {
         let place = TempDir::new().unwrap();
-        let mut storage = open(place.path());
+        // It is converted when it is opened again, with whatever it holds by then.
+        let mut storage = Storage::open_as(Place::Directory(place.path()), Format::One).unwrap();
         let mut model = Model::new();
         check(&storage.snapshot(), &model)?;
         for (changes, afterwards) in steps {
@@ -158,7 +159,7 @@ proptest! {
             match afterwards {
                 Afterwards::GoOn => (),
                 Afterwards::Flush => storage.flush().unwrap(),
-                Afterwards::Compact => compact(&storage),
+                Afterwards::Compact => storage.reclaim().unwrap(),
                 Afterwards::Reopen => {
                     drop(storage);
                     storage = open(place.path());
@@ -184,9 +185,4 @@ fn write(storage: &Storage, model: &mut Model, changes: &[Change]) -> Result<(),
     }
     batch.write().unwrap();
     check(&snapshot, &before)
-}
-
-fn compact(storage: &Storage) {
-    storage.flush().unwrap();
-    storage.shared.current.load().db.compact_range::<&[u8], &[u8]>(None, None);
 }

@@ -10,7 +10,7 @@ use crate::{
     node::{orders::survivors, start_up::roles, upkeep::metered_files::MeteredFiles},
     raft::StartError,
     state_machine::StateMachine,
-    storage::{self, Storage},
+    storage::{self, Format, Storage},
     watch::WatchHub,
 };
 use base::{
@@ -57,7 +57,8 @@ impl Opened {
 /// and the log replayed as after a crash.
 fn open_state(options: &Options) -> Result<Storage, StartError> {
     let Some(dir) = &options.state_dir else { return Ok(Storage::open(storage::Place::Memory)?) };
-    let refused = match Storage::open(storage::Place::Directory(dir)) {
+    let format = Format::of(options.settings.store_format).unwrap_or(Format::NEWEST);
+    let refused = match Storage::open_as(storage::Place::Directory(dir), format) {
         Ok(storage) => return Ok(storage),
         Err(refused) => refused,
     };
@@ -67,7 +68,7 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
     let purged = log.state().purged;
     drop(log);
     let in_log = |applied: LogId| purged.is_none_or(|purged| purged.index <= applied.index);
-    match Storage::open_earlier(dir, in_log) {
+    match Storage::open_earlier(dir, format, in_log) {
         Ok(storage) => {
             let applied = storage.durable().map_or(0, |id| id.index);
             warn!(%refused, applied, "state lacks files; opened as it was, the log has the rest");

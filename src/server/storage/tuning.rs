@@ -1,0 +1,132 @@
+//! RocksDB's options, each with its reason.
+
+use nix::sys::resource::{Resource, getrlimit};
+use rocksdb::{
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    DEFAULT_COLUMN_FAMILY_NAME, Options, SliceTransform,
+};
+
+use super::{Format, families::Families, tables};
+
+/// Bytes of file blocks kept in memory, including indexes and filters: a quarter of the GiB that a
+/// member may use in total.
+const BLOCK_CACHE_BYTES: usize = 256 << 20;
+
+/// Bytes of a family's changes kept in memory before they are written to a file, for each of up to
+/// [`WRITE_BUFFERS`] buffers.
+const WRITE_BUFFER_BYTES: usize = 32 << 20;
+
+/// Writes wait when this many buffers are full, so that memory stays bounded on a slow disk.
+const WRITE_BUFFERS: i32 = 4;
+
+/// Bytes of the first level of a family without values. Every four flushes rewrite that level, so
+/// it must not be much larger than they are.
+const SMALL_LEVEL_BYTES: u64 = 32 << 20;
+
+/// Bytes written to a file at a time. For more, Linux takes larger pieces of memory, which are
+/// seldom among those that it has just used.
+const FILE_WRITE_BYTES: u64 = 32 << 10;
+
+/// Threads that flush and compact: as many as the smallest supported machine has cores.
+const BACKGROUND_JOBS: i32 = 2;
+
+/// Adjacent removed rows from which on RocksDB gets rid of them soon, not just when it gets to
+/// them: a read there steps over them one by one, which takes some milliseconds for this many. With
+/// a much lower number, files would be rewritten for everyday removals.
+pub(super) const REMOVED_HEAP: usize = 64 << 10;
+
+/// RocksDB writes each file of the last level once more, in case that it has rows which only a
+/// reader kept alive. Files of revisions are left alone for a day: by then most are compacted.
+pub(super) const LAST_LEVEL_REST_SECS: &str = "86400";
+
+/// One in this many of the files that the process may open is kept open by a generation: the rest
+/// is for the log, other members and clients.
+const OPEN_FILES_PART: u64 = 8;
+
+/// Files from which on all stay open, enough for 256 GiB: looking for an open one costs each read a
+/// little.
+const OPEN_FILES_ENOUGH: u64 = 32 << 10;
+
+/// The options of all generations of a store, which share a cache.
+pub(super) struct Tuning(Cache);
+
+impl Tuning {
+    pub(super) fn new() -> Tuning {
+        Tuning(Cache::new_lru_cache(BLOCK_CACHE_BYTES))
+    }
+
+    /// What holds for a RocksDB as a whole.
+    pub(super) fn database() -> Options {
+        let mut options = Options::default();
+        // There is no write-ahead log that would bring the families to the same moment.
+        options.set_atomic_flush(true);
+        options.set_max_background_jobs(BACKGROUND_JOBS);
+        options.set_bytes_per_sync(1 << 20);
+        options.set_writable_file_max_buffer_size(FILE_WRITE_BYTES);
+        options.set_max_open_files(open_files_max());
+        options.set_max_log_file_size(16 << 20);
+        options.set_keep_log_file_num(4);
+        options
+    }
+
+    /// These families, of a store that is to be of `format`.
+    pub(super) fn of(&self, families: &Families, format: Format) -> Vec<ColumnFamilyDescriptor> {
+        let first = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.first(format));
+        let second = |name| ColumnFamilyDescriptor::new(name, self.revisions());
+        [first].into_iter().chain(families.second().map(second)).collect()
+    }
+
+    fn first(&self, format: Format) -> Options {
+        let mut options = self.any();
+        let is_version = |key: &[u8]| tables::of_all_versions(key).is_some();
+        options.set_prefix_extractor(SliceTransform::create(
+            "orrery.user-key",
+            |key| tables::of_all_versions(key).unwrap_or(key),
+            Some(is_version),
+        ));
+        // The first levels are rewritten soon, so compressing them costs more than it saves.
+        let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
+        options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
+        if format == Format::Two {
+            options.set_max_bytes_for_level_base(SMALL_LEVEL_BYTES);
+            options.set_target_file_size_base(SMALL_LEVEL_BYTES / 4);
+        }
+        options
+    }
+
+    pub(super) fn revisions(&self) -> Options {
+        let mut options = self.any();
+        // The same on all levels, or a file would be rewritten to change levels.
+        options.set_compression_type(DBCompressionType::Lz4);
+        // Only revisions that exist are looked for.
+        options.set_optimize_filters_for_hits(true);
+        options
+    }
+
+    fn any(&self) -> Options {
+        let mut blocks = BlockBasedOptions::default();
+        blocks.set_block_cache(&self.0);
+        blocks.set_bloom_filter(10.0, false);
+        blocks.set_cache_index_and_filter_blocks(true);
+        blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        blocks.set_block_size(16 << 10);
+        blocks.set_format_version(5);
+
+        let mut options = Options::default();
+        options.set_block_based_table_factory(&blocks);
+        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+        options.set_max_write_buffer_number(WRITE_BUFFERS);
+        options.set_level_compaction_dynamic_level_bytes(true);
+        // Deletions also count if they are only half of the rows around them.
+        options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
+        options
+    }
+}
+
+/// The limit in RocksDB's terms, where -1 means no limit.
+fn open_files_max() -> i32 {
+    // If the limit is unknown, the usual default.
+    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(limit, _)| limit);
+    let part = Some(limit / OPEN_FILES_PART).filter(|part| *part < OPEN_FILES_ENOUGH);
+    part.and_then(|part| i32::try_from(part).ok()).unwrap_or(-1)
+}
