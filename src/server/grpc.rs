@@ -53,8 +53,8 @@ use self::{
 };
 pub use self::{
     consistency::{Defaults, ListenerDefault},
+    gate::ShortWay,
     metrics::{Extent, Metrics},
-    trace::traced,
     who::CommonName,
 };
 use crate::node::{Credentials, Node};
@@ -67,14 +67,42 @@ use base::proto::{
     v3lockpb::lock_server::LockServer,
 };
 
+/// The ways to the services.
+#[derive(Clone)]
+pub struct Ways {
+    /// For all calls.
+    pub router: axum::Router,
+    /// To be offered each call first.
+    pub short: Option<ShortWay>,
+}
+
+impl Ways {
+    /// Records the traces of calls whose callers record them, and of `rate` in a million others.
+    pub fn traced(self, rate: u32) -> Ways {
+        Ways { router: trace::traced(self.router, rate), short: None }
+    }
+
+    /// The same for a listener with a default of its own.
+    pub fn with_default(self, default: ListenerDefault) -> Ways {
+        let short = self.short.map(|short| short.with_default(default));
+        Ways { router: self.router.layer(axum::Extension(default)), short }
+    }
+}
+
+impl From<axum::Router> for Ways {
+    fn from(router: axum::Router) -> Ways {
+        Ways { router, short: None }
+    }
+}
+
 /// All services, behind the gate. Cancel `stopping` to end the streams.
-pub fn router(
+pub fn ways(
     node: &Node,
     defaults: Defaults,
     metrics: &Metrics,
     stopping: CancellationToken,
     last: &TaskTracker,
-) -> axum::Router {
+) -> Ways {
     let (admission, header) = (admission(node), Header::new(node));
     let proposals = Proposals::new(node, metrics.clone());
     let kv = Kv {
@@ -120,8 +148,8 @@ pub fn router(
         header: header.clone(),
     };
     let largest = node.settings.message_bytes_max();
-    let kv = stats::Told { kv, settings: node.settings };
-    let routes = Routes::new(KvServer::new(kv).max_decoding_message_size(largest))
+    let kv = Arc::new(stats::Told { kv, settings: node.settings });
+    let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(largest))
         .add_service(watching)
         .add_service(LeaseServer::new(lease).max_decoding_message_size(largest))
         .add_service(AuthServer::new(auth).max_decoding_message_size(largest))
@@ -132,7 +160,8 @@ pub fn router(
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);
     let (metrics, let_in) = (metrics.clone(), let_in(&node.credentials));
-    gated(routes, Gate { admission, settings: node.settings, metrics, let_in, stopping })
+    let gate = Arc::new(Gate { admission, settings: node.settings, metrics, let_in, stopping });
+    Ways { router: gated(routes, gate.clone()), short: Some(ShortWay::new(gate, kv)) }
 }
 
 fn admission(node: &Node) -> Admission {
@@ -152,8 +181,6 @@ fn let_in(credentials: &Credentials) -> LetIn {
     })
 }
 
-fn gated(routes: Routes, gate: Gate) -> axum::Router {
-    // Each call clones it twice, so it is behind one pointer.
-    let gate = Arc::new(gate);
+fn gated(routes: Routes, gate: Arc<Gate>) -> axum::Router {
     routes.into_axum_router().layer(axum::middleware::from_fn_with_state(gate, gate::pass))
 }

@@ -51,7 +51,7 @@ pub struct Options {
 }
 
 /// The pages of a client URL, and the JSON gateway over `grpc`, the services of
-/// [`crate::grpc::router`].
+/// [`crate::grpc::ways`].
 pub fn router(node: &Node, grpc: &Router, metrics: Arc<Metrics>, options: Options) -> Router {
     let status = node.status.clone();
     let pages = metrics_router(node, metrics)

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use axum::{Extension, Router};
+use axum::Router;
 
 use crate::{
     config::{Config, Url},
-    grpc::ListenerDefault,
+    grpc::{ListenerDefault, Ways},
     http::{self, Access, Allowed, Debug, Front},
     node::Node,
 };
@@ -27,7 +27,7 @@ pub(super) enum Door {
 pub(super) struct Doors<'a> {
     pub(super) config: &'a Config,
     pub(super) node: &'a Node,
-    pub(super) services: Router,
+    pub(super) services: Ways,
     pub(super) metrics: Arc<http::Metrics>,
 }
 
@@ -36,18 +36,20 @@ impl Doors<'_> {
     pub(super) fn front(&self, door: Door, url: &Url, is_secure: bool) -> Front {
         let none = http::no_pages;
         let services = match self.config.consistency.of_listener(url) {
-            Some(default) => self.services.clone().layer(Extension(ListenerDefault(default))),
+            Some(default) => self.services.clone().with_default(ListenerDefault(default)),
             None => self.services.clone(),
         };
         match door {
             Door::Clients if self.config.http.listen.is_empty() => {
-                Front { pages: self.pages(&services, is_secure), grpc: services }
+                Front { pages: self.pages(&services.router, is_secure), grpc: services }
             }
             Door::Clients => Front { grpc: services, pages: none() },
-            Door::Pages => Front { grpc: none(), pages: self.pages(&services, is_secure) },
+            Door::Pages => {
+                Front { grpc: none().into(), pages: self.pages(&services.router, is_secure) }
+            }
             Door::Metrics => {
                 let pages = http::metrics_router(self.node, self.metrics.clone());
-                Front { grpc: none(), pages: pages.merge(none()) }
+                Front { grpc: none().into(), pages: pages.merge(none()) }
             }
         }
     }

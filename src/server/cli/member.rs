@@ -83,9 +83,9 @@ pub(super) async fn start(
     let counters = grpc::Metrics::register(&mut registry, config.http.metrics);
     ports.register(&mut registry);
     let consistency = consistency::defaults(&config, node);
-    let services = grpc::router(node, consistency, &counters, stopping.clone(), &listeners);
+    let services = grpc::ways(node, consistency, &counters, stopping.clone(), &listeners);
     let services = match &config.tracing {
-        Some(tracing) => grpc::traced(services, tracing.sampling_rate),
+        Some(tracing) => services.traced(tracing.sampling_rate),
         None => services,
     };
     let metrics = Arc::new(http::Metrics::new(node.identity, &features::of(&config), registry));

@@ -7,6 +7,7 @@ mod operations;
 mod packed;
 mod request;
 mod response;
+mod short;
 
 use std::{future::pending, pin::Pin, sync::Arc};
 
@@ -16,13 +17,14 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 pub(crate) use self::deadline::timeout;
 use self::packed::Encoding;
+pub use self::short::ShortWay;
 use crate::{
     grpc::{
         Metrics,
@@ -129,9 +131,7 @@ pub(crate) async fn pass(State(gate): State<Arc<Gate>>, request: Request, next: 
 impl Gate {
     async fn call(self: Arc<Self>, position: usize, request: Request, next: Next) -> Response {
         let method = &method::ALL[position];
-        let call = response::Call::start(self.clone(), position);
-        let version = request.headers().get("client-api-version");
-        self.metrics.clients.count(version, method.kind.is_stream());
+        let call = response::Call::start(self.clone(), position, request.headers());
         if let Err(refusal) = self.admission.admit(method, request.headers()) {
             return call.answer(Status::from(refusal).into_http(), None);
         }
@@ -148,14 +148,7 @@ impl Gate {
         let mut end = self.end_of_call(method, request.headers());
         let answered =
             async { encoding.packed(self.serve(position, encoding, request, next).await) };
-        let response = match &mut end {
-            None => answered.await,
-            Some(end) => tokio::select! {
-                biased;
-                response = answered => response,
-                refusal = end => Status::from(refusal).into_http(),
-            },
-        };
+        let response = until(&mut end, answered).await;
         // A unary answer is not cut off once it has begun.
         call.answer(response, end.filter(|_| method.kind.is_stream()))
     }
@@ -208,6 +201,15 @@ impl Gate {
                 () = if_any(timeout.map(sleep)) => Refusal::TooLate,
             }
         }))
+    }
+}
+
+/// The answer, unless the call must end first.
+async fn until(end: &mut Option<EndOfCall>, answered: impl Future<Output = Response>) -> Response {
+    tokio::select! {
+        biased;
+        response = answered => response,
+        Some(refusal) = OptionFuture::from(end.as_mut()) => Status::from(refusal).into_http(),
     }
 }
 

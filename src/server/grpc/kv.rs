@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status, async_trait};
 use tracing::Instrument;
 
 use self::{
-    chunks::{Chunks, Messages},
+    chunks::Chunks,
     parts::{Read, Views},
 };
 use crate::{
@@ -37,6 +37,7 @@ use base::{
     types::{RequestKind, Revision},
 };
 
+pub(crate) use chunks::Messages;
 pub(crate) use read_only::is_read_only;
 
 #[derive(Clone)]

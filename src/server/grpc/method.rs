@@ -62,6 +62,11 @@ impl Method {
         self.service == KV && self.name == "Txn"
     }
 
+    /// Whether its calls may take the short way. The gate must have nothing to ask of their caller.
+    pub(crate) fn is_frequent(&self) -> bool {
+        self.service == KV && self.kind == Kind::Unary && self.access == Access::Judged
+    }
+
     /// Whether even a member without keys answers it: its own status, and the list of members.
     pub(crate) fn is_about_the_cluster(&self) -> bool {
         let asked = (self.service, self.name);

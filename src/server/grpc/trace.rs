@@ -21,9 +21,9 @@ use tracing::{Instrument, Span};
 use super::method;
 use base::telemetry::traces;
 
-/// Records the traces of calls whose callers record them, and of `rate` in a million others. Calls
-/// to services that are not traced do not pass through this at all.
-pub fn traced(services: Router, rate: u32) -> Router {
+/// See [`super::Ways::traced`]. Calls to services that are not traced do not pass through this at
+/// all.
+pub(super) fn traced(services: Router, rate: u32) -> Router {
     services.layer(from_fn_with_state(rate, pass))
 }
 

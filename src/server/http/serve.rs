@@ -10,11 +10,15 @@ use std::{
 
 use axum::{
     Router,
+    body::Body,
     extract::{ConnectInfo, Request},
     response::Response,
     routing::future::RouteFuture,
 };
-use futures::future::{BoxFuture, Either};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Either, Map},
+};
 use hyper::{body::Incoming, service::Service};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -36,7 +40,7 @@ use super::{
     unread::ReadToEnd,
 };
 use crate::{
-    grpc::{CommonName, is_grpc},
+    grpc::{CommonName, Ways, is_grpc},
     settings::Settings,
 };
 use base::tls;
@@ -102,23 +106,35 @@ pub enum Listener {
 /// What a listener serves: gRPC calls, and pages for all other requests.
 #[derive(Clone)]
 pub struct Front {
-    pub grpc: Router,
+    pub grpc: Ways,
     pub pages: Router,
 }
 
 impl From<Router> for Front {
     /// Serves both from one router.
     fn from(router: Router) -> Front {
-        Front { grpc: router.clone(), pages: router }
+        Front { grpc: router.clone().into(), pages: router }
     }
 }
 
+/// A response to come.
+type Answering = Either<RouteFuture<Infallible>, Map<BoxFuture<'static, Response>, Sure>>;
+type Sure = fn(Response) -> Result<Response, Infallible>;
+
 impl Front {
-    fn call(&self, request: Request<Incoming>) -> RouteFuture<Infallible> {
+    fn call(&self, request: Request<Incoming>) -> Answering {
         // Calling a router needs a mutable one: a clone is only a pointer.
-        match is_grpc(&request) {
-            true => tower::Service::call(&mut self.grpc.clone(), request),
-            false => tower::Service::call(&mut self.pages.clone(), request.map(ReadToEnd::new)),
+        if !is_grpc(&request) {
+            let request = request.map(ReadToEnd::new);
+            return Either::Left(tower::Service::call(&mut self.pages.clone(), request));
+        }
+        let taken = match &self.grpc.short {
+            Some(short) => short.take(request),
+            None => Err(request.map(Body::new)),
+        };
+        match taken {
+            Ok(answering) => Either::Right(answering.map(Ok as Sure)),
+            Err(it) => Either::Left(tower::Service::call(&mut self.grpc.router.clone(), it)),
         }
     }
 }
@@ -356,7 +372,7 @@ struct Visitor {
 impl Service<Request<Incoming>> for Visitor {
     type Response = Response;
     type Error = Infallible;
-    type Future = Either<RouteFuture<Infallible>, BoxFuture<'static, Result<Response, Infallible>>>;
+    type Future = Either<Answering, BoxFuture<'static, Result<Response, Infallible>>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         if let Some(from) = self.from {

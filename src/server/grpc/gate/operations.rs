@@ -37,14 +37,18 @@ pub(super) async fn bounded(request: Request, settings: &Settings) -> Result<Req
     let bytes = body::to_bytes(body, PREFIX + settings.message_bytes_max())
         .await
         .map_err(status::of_body)?;
-    let mut left = settings.max_txn_ops.saturating_mul(TIMES_MAX_TXN_OPS);
     // A good client sends only one message. A second one would be decoded too, only to be thrown
     // away, so it is left out.
     let bytes = first_message(bytes);
-    if bytes.get(PREFIX..).is_some_and(|txn| !fits(txn, &mut left, DEPTH_MAX)) {
+    if bytes.get(PREFIX..).is_some_and(|txn| !are_few(txn, settings)) {
         return Err(Invalid::TooManyOperations.into());
     }
     Ok(Request::from_parts(parts, Body::from(bytes)))
+}
+
+/// Whether an encoded transaction holds no more than it may.
+pub(super) fn are_few(txn: &[u8], settings: &Settings) -> bool {
+    fits(txn, &mut settings.max_txn_ops.saturating_mul(TIMES_MAX_TXN_OPS), DEPTH_MAX)
 }
 
 fn first_message(mut body: Bytes) -> Bytes {

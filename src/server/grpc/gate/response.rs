@@ -13,7 +13,7 @@ use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
 use tonic::{Code, Status};
 
 use super::{EndOfCall, Gate, Refusal, frames::Frames};
-use crate::grpc::aside;
+use crate::grpc::{aside, method};
 
 /// A call under way. However it ends, it is counted as handled exactly once.
 pub(super) struct Call {
@@ -25,7 +25,9 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn start(gate: Arc<Gate>, position: usize) -> Call {
+    pub(super) fn start(gate: Arc<Gate>, position: usize, headers: &HeaderMap) -> Call {
+        let is_stream = method::ALL[position].kind.is_stream();
+        gate.metrics.clients.count(headers.get("client-api-version"), is_stream);
         let method = gate.metrics.method(position);
         method.started.inc();
         let begun = method.begin();
@@ -35,14 +37,18 @@ impl Call {
     /// Passes the answer on; the call ends with the end of its body.
     pub(super) fn answer(mut self, response: Response, end: Option<EndOfCall>) -> Response {
         // An error without a body has its status in the headers.
-        if let Some(status) = Status::from_header_map(response.headers()) {
-            self.code = status.code();
+        if let Some(code) = code(response.headers()) {
+            self.code = code;
             return response;
         }
         aside::encoded(response).map(|body| {
             Body::new(Answer { body, call: self, end, frames: Frames::default(), ended: false })
         })
     }
+}
+
+fn code(headers: &HeaderMap) -> Option<Code> {
+    headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
 impl Drop for Call {
@@ -70,8 +76,8 @@ impl Answer {
             let messages = self.frames.lengths(chunk).count();
             metrics.method(*position).messages_sent.inc_by(messages as u64);
         }
-        if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
-            self.call.code = status.code();
+        if let Some(code) = frame.trailers_ref().and_then(code) {
+            self.call.code = code;
             self.ended = true;
         }
     }

@@ -57,7 +57,7 @@ fn edge_of(leader: Option<u64>, serves: Serves) -> Edge {
         }),
         stopping: stopping.clone(),
     };
-    Edge { router: gated(routes, gate), metrics, leader, stopping }
+    Edge { router: gated(routes, Arc::new(gate)), metrics, leader, stopping }
 }
 
 /// A lock service whose locks are never free.
