@@ -99,6 +99,15 @@ fn a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader() {
     assert_eq!(ms, 0, "lease {id} ended {ms} ms early");
 }
 
+/// Run alone: it breaks all runs of the process.
+#[test]
+#[ignore = "breaks what the others test"]
+#[should_panic = "ms early"]
+fn a_renewal_that_the_others_are_not_told_of_is_found() {
+    fail::cfg("renewed-untold", "return").unwrap();
+    a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader();
+}
+
 #[test]
 fn a_lease_that_nobody_renews_ends_however_often_its_leader_dies() {
     for seed in 1..=3 {

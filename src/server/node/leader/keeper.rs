@@ -50,6 +50,9 @@ const CHECKPOINT_MAX: usize = 1000;
 /// How often to check whether there is something to tell when no renewal asks for it.
 const TELLING_TURN: Duration = Duration::from_millis(100);
 
+/// In place of a lease's seconds: other members must first be told that it has its full time again.
+const NOT_YET: i64 = -1;
+
 /// Knows the time that leases have left while this member leads. Clones share it.
 #[derive(Clone)]
 pub(crate) struct LeaseKeeper {
@@ -109,6 +112,7 @@ impl Timers {
     /// the lease is then noted, so that they are told.
     fn renew(&mut self, id: LeaseId, now: std::time::Instant) -> Option<Renewal> {
         let renewal = self.queue.renew(id, now);
+        fail::fail_point!("renewed-untold", |_| Some(renewal));
         let is_short = matches!(renewal, Renewal::Renewed { .. }) && self.queue.is_short(id);
         if is_short {
             self.short.insert(id);
@@ -214,31 +218,41 @@ impl LeaseKeeper {
 
     /// The granted seconds, 0 when there is no such lease or it has run out; `None` when this
     /// member can't prove that it leads.
-    pub(crate) async fn renew(&self, id: LeaseId) -> Option<i64> {
+    pub(crate) async fn renew(&self, id: i64) -> Option<i64> {
         loop {
-            // A deposed leader must not give a lease more time than the new one does.
-            let asked = Instant::now().into_std();
-            self.catch_up().await?;
             let mut told = self.told.subscribe();
-            let renewal = self.timers(|timers, now| {
-                // A member that has taken over since this one was asked gives every lease this much
-                // more time.
-                let in_time = now.duration_since(asked) < timers.next_extension;
-                in_time.then(|| timers.renew(id, now))
-            });
-            match renewal?? {
-                Some(Renewal::Renewed { ttl_secs }) => {
-                    METERS.leases.renewed.inc();
-                    return Some(ttl_secs);
-                }
-                // An expired lease stays expired, even if its revocation has not been applied yet.
-                Some(Renewal::Expired | Renewal::Unknown) => return Some(0),
-                None => {
-                    self.asked.notify_one();
-                    let _ = timeout(TELLING_TURN, told.changed()).await;
-                }
+            match self.renew_all(&[id]).await?[..] {
+                [ttl_secs] if ttl_secs != NOT_YET => return Some(ttl_secs),
+                _ => drop(timeout(TELLING_TURN, told.changed()).await),
             }
         }
+    }
+
+    /// The same for each of these, and [`NOT_YET`] for those that would have to wait.
+    pub(crate) async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
+        // A deposed leader must not give a lease more time than the new one does.
+        let asked = Instant::now().into_std();
+        self.catch_up().await?;
+        let ttls: Vec<i64> = self.timers(|timers, now| {
+            // A member that has taken over since this one was asked gives every lease this much more
+            // time.
+            let in_time = now.duration_since(asked) < timers.next_extension;
+            let renew = |id: &i64| {
+                let id = LeaseId::from_wire(*id);
+                match id.map_or(Some(Renewal::Unknown), |id| timers.renew(id, now)) {
+                    Some(Renewal::Renewed { ttl_secs }) => ttl_secs,
+                    // An expired lease stays expired, even if its revocation is not applied yet.
+                    Some(Renewal::Expired | Renewal::Unknown) => 0,
+                    None => NOT_YET,
+                }
+            };
+            in_time.then(|| ids.iter().map(renew).collect())
+        })??;
+        METERS.leases.renewed.inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
+        if ttls.contains(&NOT_YET) {
+            self.asked.notify_one();
+        }
+        Some(ttls)
     }
 
     /// Proves that this member leads and applies all that was acknowledged before: a follower may

@@ -2,7 +2,10 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use tokio::time::Instant;
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{Instant, timeout_at},
+};
 
 use crate::{
     node::{
@@ -11,15 +14,24 @@ use crate::{
             ask::{Again, AskError, Leader},
             question::Question,
         },
-        requests::read::{Freshness, Reader},
+        requests::{
+            read::{Freshness, Reader},
+            rounds,
+        },
     },
     raft::Raft,
     state_machine::View,
 };
 use base::{
-    proto::peer::{LeaseOrder, LeaseRenew, LeaseTimeToLive},
+    proto::peer::{LeaseOrder, LeaseRenew, LeaseTimeToLive, LeasesRenew},
     types::LeaseId,
 };
+
+/// Renewals that wait for the next round. Further ones wait for a place in the queue.
+const QUEUE_MAX: usize = 4096;
+
+/// A renewal that waits for a round. It is dropped if it has to be asked for by itself.
+type Waiting = (LeaseId, oneshot::Sender<i64>);
 
 /// What is left of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,12 +47,22 @@ pub struct Leases {
     raft: Raft,
     leader: Leader,
     reader: Reader,
+    rounds: mpsc::Sender<Waiting>,
     timeout: Duration,
 }
 
 impl Leases {
-    pub(crate) fn new(raft: Raft, leader: Leader, reader: Reader, timeout: Duration) -> Leases {
-        Leases { raft, leader, reader, timeout }
+    /// The handle, and the task that makes rounds of renewals until every handle is gone.
+    pub(crate) fn new(
+        raft: Raft,
+        leader: Leader,
+        reader: Reader,
+        timeout: Duration,
+    ) -> (Leases, impl Future<Output = ()> + Send + 'static) {
+        let (rounds, inbox) = mpsc::channel(QUEUE_MAX);
+        let leases = Leases { raft, leader: leader.clone(), reader, rounds, timeout };
+        let round = move |waiting| renew_together(leader.clone(), waiting, timeout);
+        (leases, rounds::share(inbox, QUEUE_MAX, round))
     }
 
     /// Renews a lease through the leader. The granted seconds; `None` when there is no such lease.
@@ -48,8 +70,17 @@ impl Leases {
     /// # Errors
     /// No leader could be asked in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        let reply = self.ask(LeaseRenew { id: id.get() }).await?;
-        Ok((reply.ttl > 0).then_some(reply.ttl))
+        let (deadline, (sender, answer)) = (self.deadline(), oneshot::channel());
+        let shared = async {
+            self.rounds.send((id, sender)).await.ok()?;
+            answer.await.ok()
+        };
+        let ttl = match timeout_at(deadline, shared).await.map_err(|_| Error::Timeout)? {
+            Some(ttl) => ttl,
+            // Boxed: it is large and rare.
+            None => Box::pin(self.ask(LeaseRenew { id: id.get() }, deadline)).await?.ttl,
+        };
+        Ok((ttl > 0).then_some(ttl))
     }
 
     /// `None` when there is no such lease.
@@ -57,7 +88,7 @@ impl Leases {
     /// # Errors
     /// No leader could be asked in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
-        let reply = self.ask(LeaseTimeToLive { id: id.get() }).await?;
+        let reply = self.ask(LeaseTimeToLive { id: id.get() }, self.deadline()).await?;
         if reply.gone {
             return Ok(None);
         }
@@ -70,7 +101,7 @@ impl Leases {
     /// # Errors
     /// No leader could be asked in time, or the store can't be read.
     pub async fn list(&self) -> Result<(View, Vec<LeaseId>), Error> {
-        let order = self.ask(LeaseOrder {}).await?;
+        let order = self.ask(LeaseOrder {}, self.deadline()).await?;
         let places: HashMap<i64, usize> = order.ids.into_iter().zip(0..).collect();
         // Which leases there are is read here: the leader may have been deposed since.
         let view = self.reader.view(Freshness::Linearizable).await?;
@@ -79,9 +110,16 @@ impl Leases {
         Ok((view, ids))
     }
 
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.raft.with_elections(self.timeout)
+    }
+
     /// Asks until a leader answers. Asking twice is safe: a renewal renewed is a renewal.
-    async fn ask<Q: Question + Clone>(&self, question: Q) -> Result<Q::Answer, Error> {
-        let deadline = Instant::now() + self.raft.with_elections(self.timeout);
+    async fn ask<Q: Question + Clone>(
+        &self,
+        question: Q,
+        deadline: Instant,
+    ) -> Result<Q::Answer, Error> {
         let mut again = Again::until(deadline, &self.raft);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -93,5 +131,17 @@ impl Leases {
                 }
             }
         }
+    }
+}
+
+/// Asks the leader once for all. Those that it does not renew, for whatever reason, ask again by
+/// themselves: a leader of release 0.1.0 knows no other way.
+async fn renew_together(leader: Leader, waiting: Vec<Waiting>, timeout: Duration) {
+    let ids = waiting.iter().map(|(id, _)| id.get()).collect();
+    let asked = leader.ask_while_it_leads(LeasesRenew { ids }, leader.with_elections(timeout));
+    let ttls = asked.await.map(|reply| reply.ttls).unwrap_or_default();
+    for ((_, answer), ttl) in waiting.into_iter().zip(ttls).filter(|(_, ttl)| *ttl >= 0) {
+        // A client that has given up needs no answer.
+        let _ = answer.send(ttl);
     }
 }

@@ -156,6 +156,7 @@ pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
         }
         Request::ProposeOnce(_)
         | Request::LeaseRenew(_)
+        | Request::LeasesRenew(_)
         | Request::LeaseTimeToLive(_)
         | Request::MemberPromote(_)
         | Request::LeaseOrder(_)

@@ -21,8 +21,8 @@ use crate::{
 use base::{
     proto::peer::{
         CampaignReply, HeldVote, LeaseOrderReply, LeaseRenewReply, LeaseTimeToLiveReply,
-        LogSharedReply, MemberPromoteReply, MembersSeenReply, NotLeader, Propose, ProposeOnce,
-        ProposeReply, ReadIndexReply, Trace, reply::Reply, request::Request,
+        LeasesRenewReply, LogSharedReply, MemberPromoteReply, MembersSeenReply, NotLeader, Propose,
+        ProposeOnce, ProposeReply, ReadIndexReply, Trace, reply::Reply, request::Request,
     },
     types::{LeaseId, MemberId, TraceContext},
 };
@@ -94,8 +94,12 @@ impl Answers {
                 Ok(index) => Reply::ReadIndex(ReadIndexReply { index }),
                 Err(ReadError::NotLeader | ReadError::NoQuorum | ReadError::Stopped) => not_leader,
             },
-            Request::LeaseRenew(renew) => match self.renew(renew.id).await {
+            Request::LeaseRenew(renew) => match self.keeper.renew(renew.id).await {
                 Some(ttl) => Reply::LeaseRenew(LeaseRenewReply { ttl }),
+                None => not_leader,
+            },
+            Request::LeasesRenew(renew) => match self.keeper.renew_all(&renew.ids).await {
+                Some(ttls) => Reply::LeasesRenew(LeasesRenewReply { ttls }),
                 None => not_leader,
             },
             Request::LeaseTimeToLive(ask) => match self.time_to_live(ask.id).await {
@@ -185,12 +189,6 @@ impl Answers {
         self.proposed.acquire_many(bytes).await.ok()
     }
 
-    /// The granted seconds, 0 when the lease is gone; `None` when this member does not lead.
-    async fn renew(&self, id: i64) -> Option<i64> {
-        let Some(id) = LeaseId::from_wire(id) else { return Some(0) };
-        self.keeper.renew(id).await
-    }
-
     async fn time_to_live(&self, id: i64) -> Option<LeaseTimeToLiveReply> {
         let gone = LeaseTimeToLiveReply { gone: true, ..Default::default() };
         let Some(id) = LeaseId::from_wire(id) else { return Some(gone) };
@@ -223,6 +221,7 @@ fn needs_keys(request: &Request) -> bool {
         Request::Propose(_)
         | Request::ProposeOnce(_)
         | Request::LeaseRenew(_)
+        | Request::LeasesRenew(_)
         | Request::LeaseTimeToLive(_)
         | Request::LeaseOrder(_)
         | Request::HashKv(_) => true,

@@ -109,24 +109,27 @@ impl Running {
         let introduction = Introduction::new(&options, !founders.is_empty(), end.clone());
         let asking = (handles.node.reader.clone(), handles.node.proposer.clone());
         let watchman = Watchman::new(comparison, options.corruption, asking, told.alarms);
-        let (tasks, stop) = run_all(vec![
-            handles.proposing,
-            handles.reading,
-            jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
-            jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
-            roles::keep_log(&options, raft.clone(), storage.clone(), meter),
-            witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
-            told.compactions.run(storage, raft.clone()).boxed(),
-            address_members(peers.clone(), members.clone(), raft.participants()).boxed(),
-            introduce(handles.node.clone(), raft.clone(), members.clone(), introduction).boxed(),
-            Traveller::new(&options, &handles.node.membership, &members, &end).run().boxed(),
-            handles.versions,
-            handles.placement.clone().keep(handles.node.proposer.clone()).boxed(),
-            handles.timekeeper.clone().suspect().boxed(),
-            handles.timekeeper.run(handles.node.proposer.clone()).boxed(),
-            handles.node.space.clone().watch(raft.clone()).boxed(),
-            watchman.run(raft.clone()).boxed(),
-        ]);
+        let (tasks, stop) =
+            run_all(
+                handles.work.into_iter().chain([
+                    jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
+                    jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
+                    roles::keep_log(&options, raft.clone(), storage.clone(), meter),
+                    witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
+                    told.compactions.run(storage, raft.clone()).boxed(),
+                    address_members(peers.clone(), members.clone(), raft.participants()).boxed(),
+                    introduce(handles.node.clone(), raft.clone(), members.clone(), introduction)
+                        .boxed(),
+                    Traveller::new(&options, &handles.node.membership, &members, &end)
+                        .run()
+                        .boxed(),
+                    handles.placement.clone().keep(handles.node.proposer.clone()).boxed(),
+                    handles.timekeeper.clone().suspect().boxed(),
+                    handles.timekeeper.run(handles.node.proposer.clone()).boxed(),
+                    handles.node.space.clone().watch(raft.clone()).boxed(),
+                    watchman.run(raft.clone()).boxed(),
+                ]),
+            );
         Ok(Running {
             node: handles.node,
             raft,
@@ -251,7 +254,9 @@ fn answer_others(
 }
 
 /// Runs the work in the background until the returned token is cancelled.
-fn run_all(background: Vec<BoxFuture<'static, ()>>) -> (TaskTracker, CancellationToken) {
+fn run_all(
+    background: impl Iterator<Item = BoxFuture<'static, ()>>,
+) -> (TaskTracker, CancellationToken) {
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
     for work in background {
         tasks.spawn(stop.clone().run_until_cancelled_owned(work));
@@ -267,9 +272,8 @@ struct Handles {
     placement: Placement,
     leader: Leader,
     timekeeper: Timekeeper,
-    versions: BoxFuture<'static, ()>,
-    proposing: BoxFuture<'static, ()>,
-    reading: BoxFuture<'static, ()>,
+    /// Serves proposals, reads and renewals, and keeps the versions up to date.
+    work: [BoxFuture<'static, ()>; 4],
 }
 
 impl Handles {
@@ -314,14 +318,15 @@ impl Handles {
         let versions = versions(options, raft, told, (&proposer, &programs));
         let downgrades = Downgrades { proposer: proposer.clone(), reader: reader.clone() };
         let space = space(options, storage, told, (&proposer, &reader));
+        let (leases, renewing) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
         let node = Node {
             identity: options.identity,
             labels: options.labels.clone(),
             settings: options.settings,
             proposer,
-            reader: reader.clone(),
+            reader,
             watch,
-            leases: Leases::new(raft.clone(), leader.clone(), reader, timeout),
+            leases,
             regions: Regions::new(&credentials, &membership, &placement),
             survivors,
             membership,
@@ -331,17 +336,8 @@ impl Handles {
             space,
             credentials,
         };
-        Handles {
-            node,
-            keeper,
-            answers,
-            placement,
-            leader,
-            timekeeper,
-            versions,
-            proposing: proposing.boxed(),
-            reading: reading.boxed(),
-        }
+        let work = [proposing.boxed(), reading.boxed(), renewing.boxed(), versions];
+        Handles { node, keeper, answers, placement, leader, timekeeper, work }
     }
 }
 
