@@ -16,8 +16,12 @@ use crate::{
 };
 use base::types::MemberId;
 
-/// How often the leader looks for expired leases: a lease is revoked at most this much late.
+/// How often the leader looks for leases when it knows of none that ends sooner. No lease is
+/// granted for so short a time.
 const LEASE_TURN: Duration = Duration::from_millis(100);
+
+/// Least time between two looks, so that leases that end together are revoked together.
+const LEASE_TURN_MIN: Duration = Duration::from_millis(5);
 
 /// How often the leader checks whether Raft's membership differs from the list.
 const RECONCILE_TURN: Duration = Duration::from_millis(200);
@@ -26,8 +30,9 @@ const RECONCILE_TURN: Duration = Duration::from_millis(200);
 pub(crate) async fn keep_leases(keeper: LeaseKeeper, raft: Raft) {
     let revoking = async {
         while !raft.is_stopped() {
-            if !keeper.revoke().await {
-                tokio::time::sleep(LEASE_TURN).await;
+            let next = keeper.revoke().await.unwrap_or(LEASE_TURN);
+            if !next.is_zero() {
+                tokio::time::sleep(next.clamp(LEASE_TURN_MIN, LEASE_TURN)).await;
             }
         }
     };

@@ -234,8 +234,8 @@ impl LeaseKeeper {
         let asked = Instant::now().into_std();
         self.catch_up().await?;
         let ttls: Vec<i64> = self.timers(|timers, now| {
-            // A member that has taken over since this one was asked gives every lease this much more
-            // time.
+            // A member that has taken over since this one was asked gives every lease this much
+            // more time.
             let in_time = now.duration_since(asked) < timers.next_extension;
             let renew = |id: &i64| {
                 let id = LeaseId::from_wire(*id);
@@ -274,14 +274,24 @@ impl LeaseKeeper {
         self.timers(|timers, _| timers.queue.by_deadline().collect())
     }
 
-    /// Revokes expired leases. True asks for another turn at once.
-    pub(crate) async fn revoke(&self) -> bool {
+    /// Revokes expired leases. Returns the time until the next one ends; `None` if there is none,
+    /// or they can't be revoked now.
+    pub(crate) async fn revoke(&self) -> Option<Duration> {
         let due = self.timers(|timers, now| {
             let due: Vec<LeaseId> = timers.queue.due(now).take(REVOKE_MAX).collect();
             due.iter().for_each(|id| timers.queue.revoking(*id));
             due
-        });
-        let Some(due) = due.filter(|due| !due.is_empty()) else { return false };
+        })?;
+        if !due.is_empty() && !self.propose_revocations(&due).await {
+            return None;
+        }
+        self.timers(|timers, now| {
+            Some(timers.queue.next_deadline()?.saturating_duration_since(now))
+        })?
+    }
+
+    /// Whether all have been committed and applied.
+    async fn propose_revocations(&self, due: &[LeaseId]) -> bool {
         METERS.leases.expired.inc_by(due.len() as u64);
         let revocations = due
             .iter()
@@ -291,7 +301,7 @@ impl LeaseKeeper {
         let refused = due.iter().zip(&fates);
         let refused = refused.filter(|(_, fate)| **fate == Err(ProposeError::NotLeader));
         self.take_back(refused.map(|(id, _)| *id), ExpiryQueue::spared);
-        due.len() == REVOKE_MAX && fates.iter().all(Result::is_ok)
+        fates.iter().all(Result::is_ok)
     }
 
     /// Tells other members how much is left of leases, as far as they should know. True asks for
