@@ -1,8 +1,12 @@
 //! An event as watchers share it: held once, encoded once, sent many times.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::{
+    fmt,
+    ops::Deref,
+    sync::{Arc, OnceLock},
+};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut};
 use prost::{
     DecodeError, Message,
     encoding::{DecodeContext, WireType},
@@ -20,13 +24,17 @@ pub struct SharedEvent(Arc<Inner>);
 #[derive(Default)]
 struct Inner {
     event: Event,
-    encoded: Bytes,
+    /// Made for the first watcher: on most members there is none.
+    encoded: OnceLock<Vec<u8>>,
 }
 
 impl SharedEvent {
     pub fn new(event: Event) -> SharedEvent {
-        let encoded = Bytes::from(event.encode_to_vec());
-        SharedEvent(Arc::new(Inner { event, encoded }))
+        SharedEvent(Arc::new(Inner { event, encoded: OnceLock::new() }))
+    }
+
+    fn encoded(&self) -> &[u8] {
+        self.0.encoded.get_or_init(|| self.0.event.encode_to_vec())
     }
 }
 
@@ -52,7 +60,7 @@ impl PartialEq for SharedEvent {
 
 impl Message for SharedEvent {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        buf.put_slice(&self.0.encoded);
+        buf.put_slice(self.encoded());
     }
 
     fn merge_field(
@@ -70,7 +78,7 @@ impl Message for SharedEvent {
     }
 
     fn encoded_len(&self) -> usize {
-        self.0.encoded.len()
+        self.encoded().len()
     }
 
     fn clear(&mut self) {
