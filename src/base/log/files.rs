@@ -17,6 +17,11 @@ use nix::{
 /// Zeros written at a time where the file system can't allocate.
 const ZEROS_BYTES: u64 = 1 << 20;
 
+/// Most bytes of one system call. Linux caches a file in parts as large as the writes that first
+/// filled them, and each small write afterwards has it look through, and count as written, all of
+/// such a part.
+const PIECE_BYTES: usize = 16 << 10;
+
 /// The file system as the log sees it. Names become durable with [`Files::sync_dir`] only.
 pub trait Files: Send + Sync {
     /// Makes a directory and its parents, durably; does nothing if it is there.
@@ -147,7 +152,12 @@ impl File for fs::File {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.write_all_at(bytes, offset)
+        let first = (PIECE_BYTES - offset as usize % PIECE_BYTES).min(bytes.len());
+        let (first, rest) = bytes.split_at(first);
+        let mut pieces = [first].into_iter().chain(rest.chunks(PIECE_BYTES));
+        let write =
+            |at, piece: &[u8]| self.write_all_at(piece, at).map(|()| at + piece.len() as u64);
+        pieces.try_fold(offset, write).map(drop)
     }
 
     fn sync(&self) -> io::Result<()> {

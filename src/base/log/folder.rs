@@ -108,7 +108,7 @@ impl Folder {
         let start = header.start();
         let zeroed = if written { size } else { HEADER_BYTES as u64 };
         let segment = Arc::new(Segment { sequence, path, file });
-        Ok(Active { segment, header, tail: start, durable: start, zeroed })
+        Ok(Active { segment, header, tail: start, durable: start, zeroed, usual: 0 })
     }
 
     /// Removes from the log segments whose entries have all been durably purged. A file that is

@@ -137,9 +137,8 @@ fn go_on(
     folder.sync()?;
     match rest {
         Rest::Zeros => {
-            let zeroed = tail.end.offset;
-            let segment = newest.clone();
-            let mut active = Active { segment, header, tail: tail.end, durable: tail.end, zeroed };
+            let (segment, end, zeroed) = (newest.clone(), tail.end, tail.end.offset);
+            let mut active = Active { segment, header, tail: end, durable: end, zeroed, usual: 0 };
             if !tail.marked {
                 active.mark_durable()?;
             }

@@ -28,6 +28,10 @@ const MAGIC: [u8; 8] = *b"ORRYLOG\n";
 /// and then, about 1 ms each; a recycled file needs none.
 const ZERO_AHEAD_BYTES: u64 = 256 << 10;
 
+/// Usual size of writes from which on no zeros are written: the file system's note of new blocks
+/// then takes fewer bytes than the zeros would.
+const LARGE_WRITE_BYTES: u64 = 16 << 10;
+
 const BLOCK_BYTES: u64 = 4096;
 
 /// Where a segment ends, and the chain there.
@@ -74,8 +78,10 @@ pub struct Active {
     pub tail: End,
     /// Where the segment ends as far as it is durable.
     pub durable: End,
-    /// Up to here the file's blocks have been written before.
+    /// Up to here, or up to the tail, the file's blocks have been written before.
     pub zeroed: u64,
+    /// A moving average of the bytes of recent writes.
+    pub usual: u64,
 }
 
 pub fn file_name(sequence: u64) -> String {
@@ -192,7 +198,8 @@ impl Active {
         let start = self.tail.offset;
         let end = start + buffer.len() as u64;
         let marked = end + MARK_BYTES as u64;
-        if marked > self.zeroed {
+        self.usual = (7 * self.usual + buffer.len() as u64) / 8;
+        if marked > self.zeroed && self.usual < LARGE_WRITE_BYTES {
             let ahead = (marked + ZERO_AHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
             self.zeroed = ahead.min(self.header.capacity);
             buffer.resize((self.zeroed - start) as usize, 0);

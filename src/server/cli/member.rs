@@ -32,7 +32,7 @@ use base::{
 
 /// Bytes of the newest log entries kept in memory: members that are a little behind, and the state
 /// machine, read them without touching the disk.
-const LOG_CACHE_BYTES: usize = 64 << 20;
+const LOG_CACHE_BYTES: usize = 16 << 20;
 
 const LOG_SEGMENT_BYTES: u64 = 64 << 20;
 

@@ -2,8 +2,6 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use tokio::time::Instant;
-
 use crate::{
     node::space,
     raft::Raft,
@@ -15,12 +13,9 @@ use base::log::Meter;
 /// How often to check whether the state should be flushed.
 const TURN: Duration = Duration::from_millis(500);
 
-/// Longest time before the state is flushed, so that a restart has little to replay.
-const FLUSH_AFTER: Duration = Duration::from_secs(30);
-
-/// Bytes of log below which a flush is not worth its file, which each search has to look at and
-/// which is soon rewritten: some 50,000 small puts, which a restart may have to replay.
-const FLUSH_BYTES_MIN: u64 = 16 << 20;
+/// Bytes of log at which the state is flushed: some 50,000 small puts, which a restart may have to
+/// replay. Less is not worth its files, which each search has to look at and which are soon merged.
+const FLUSH_BYTES: u64 = 16 << 20;
 
 /// The default of `--snapshot-count`, and kubeadm's value. Only a lower one asks for a short log.
 const USUAL_ENTRIES: u64 = 10_000;
@@ -44,23 +39,23 @@ pub(crate) struct Retainer {
 }
 
 impl Retainer {
-    /// Flushes when enough has been applied, or after [`FLUSH_AFTER`], and then purges unless a
-    /// member is catching up. Purges in any case when the log is too large.
+    /// Flushes when enough has been applied, and then purges unless a member is catching up. Purges
+    /// in any case when the log is too large.
     pub(crate) async fn run(self) {
         let Retainer { raft, storage, settings, .. } = &self;
-        let (mut flushed, mut at) = (raft.applied().index(), Instant::now());
+        // What was replayed at the start is not durable yet, and would be replayed again.
+        let mut flushed = storage.durable().map_or(0, |id| id.index);
         let mut lagging = Default::default();
         while !raft.is_stopped() {
             tokio::time::sleep(TURN).await;
             let is_awaited = raft.is_log_awaited(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
-            let due = is_enough(entries, self.log.bytes_after(flushed), settings.snapshot_count)
-                || (entries > 0 && at.elapsed() >= FLUSH_AFTER);
+            let due = is_enough(entries, self.log.bytes_after(flushed), settings.snapshot_count);
             let excess = self.log.excess(self.bytes_max(is_awaited));
             let durable = storage.durable().map_or(0, |id| id.index);
             let is_full = excess.is_some_and(|upto| upto > durable);
             if due || is_full {
-                (flushed, at) = (raft.applied().index(), Instant::now());
+                flushed = raft.applied().index();
                 if is_awaited && !is_full {
                     let storage = storage.clone();
                     // A store that fails here also fails the next write, and that ends the member.
@@ -89,7 +84,8 @@ impl Retainer {
 
 /// Whether so many entries since the last flush, with so many bytes, call for the next one.
 fn is_enough(entries: u64, bytes: u64, snapshot_count: u64) -> bool {
-    entries >= snapshot_count && (bytes >= FLUSH_BYTES_MIN || snapshot_count < USUAL_ENTRIES)
+    let is_short_log_full = snapshot_count < USUAL_ENTRIES && entries >= snapshot_count;
+    (entries > 0 && bytes >= FLUSH_BYTES) || is_short_log_full
 }
 
 /// `least` and the size of the state, as far as the disk has room for it next to the present log.
@@ -103,11 +99,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_entries_wait_for_more_unless_a_short_log_is_asked_for() {
+    fn bytes_decide_unless_a_short_log_is_asked_for() {
         let usual = Settings::default().snapshot_count;
-        assert!(!is_enough(3 * usual, FLUSH_BYTES_MIN - 1, usual));
-        assert!(is_enough(usual, FLUSH_BYTES_MIN, usual));
-        assert!(!is_enough(usual - 1, 2 * FLUSH_BYTES_MIN, usual));
+        assert!(!is_enough(3 * usual, FLUSH_BYTES - 1, usual));
+        assert!(is_enough(1, FLUSH_BYTES, usual));
+        assert!(!is_enough(0, FLUSH_BYTES, usual), "none of them has been applied");
         assert!(is_enough(usual - 1, 1, usual - 1));
     }
 
