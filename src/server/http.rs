@@ -7,6 +7,7 @@ mod calls;
 mod debug;
 mod exposition;
 mod gateway;
+mod gathered;
 mod gzip;
 mod health;
 mod metrics;

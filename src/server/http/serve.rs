@@ -35,6 +35,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     calls::{Calls, Started},
+    gathered::Gathered,
     places::{Place, Places},
     socket::Held,
     unread::ReadToEnd,
@@ -332,7 +333,7 @@ impl Server {
         let started = Started::default();
         let builder = protocols(self.settings, started.clone());
         let mut calls = Calls::new(started);
-        let socket = TokioIo::new(socket.with_authorities());
+        let socket = TokioIo::new(Gathered::new(socket.with_authorities()));
         let connection = builder.serve_connection_with_upgrades(socket, visitor);
         let mut connection = std::pin::pin!(connection);
         let outcome = tokio::select! {
