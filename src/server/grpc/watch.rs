@@ -145,7 +145,8 @@ where
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
     let serving = Serving { session, requests: Some(requests), interval, fill, judge, given: None };
-    stream::unfold(Some(serving), async |serving| {
+    // Boxed, since it is moved several times for each response.
+    stream::unfold(Some(Box::new(serving)), async |serving| {
         let mut serving = serving?;
         match serving.next_response().await {
             Ok(response) => Some((Ok(response), Some(serving))),
@@ -166,16 +167,14 @@ where
         }
         loop {
             // No more requests are read from a client that does not take its responses.
-            let listens = !self.session.has_responses();
+            if let Some(response) = self.session.ready_response() {
+                return Ok(self.give(response));
+            }
             tokio::select! {
                 response = self.session.next_response() => {
-                    let mut response = response.map_err(node::Error::from)?;
-                    (self.fill)(&mut response.header);
-                    METERS.watch.events.inc_by(response.events.len() as u64);
-                    self.given = Some((content(&response), Instant::now()));
-                    return Ok(response);
+                    return Ok(self.give(response.map_err(node::Error::from)?));
                 }
-                request = next(&mut self.requests), if listens => match request {
+                request = next(&mut self.requests) => match request {
                     Some(request) => {
                         let failed = |_: &Status| METERS.watch.stream_failed("watch");
                         self.request(request.inspect_err(failed)?).await;
@@ -185,6 +184,14 @@ where
                 _ = self.interval.tick() => self.session.tick(),
             }
         }
+    }
+
+    /// Completes and counts a response that is handed to the connection.
+    fn give(&mut self, mut response: WatchResponse) -> WatchResponse {
+        (self.fill)(&mut response.header);
+        METERS.watch.events.inc_by(response.events.len() as u64);
+        self.given = Some((content(&response), Instant::now()));
+        response
     }
 }
 

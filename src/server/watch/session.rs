@@ -39,7 +39,7 @@ impl Session {
         Session { hub, stream, reading: None, turn: None }
     }
 
-    /// Takes a request from the client. Must not be called while [`Session::has_responses`].
+    /// Takes a request from the client. There must be no [`Session::ready_response`].
     pub fn request(&mut self, request: WatchRequest) {
         self.stream.request(request);
     }
@@ -54,9 +54,9 @@ impl Session {
         self.stream.tick();
     }
 
-    /// Whether there are responses to earlier input that the client has not taken yet.
-    pub fn has_responses(&self) -> bool {
-        self.stream.has_responses()
+    /// The next response to earlier input, if the client has not taken all.
+    pub fn ready_response(&mut self) -> Option<WatchResponse> {
+        self.stream.next_response()
     }
 
     /// The next response; its header has only a revision. Nothing is lost if the future is dropped.
