@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::{
     sync::mpsc,
-    task::JoinSet,
+    task::{JoinSet, yield_now},
     time::{sleep, timeout},
 };
 
@@ -77,6 +77,10 @@ pub(super) async fn dispatch(
     let mut batch = Vec::with_capacity(BATCH_MAX);
     let mut under_way = JoinSet::new();
     while inbox.recv_many(&mut batch, BATCH_MAX).await > 0 {
+        // The runtime runs a task right after the one that woke it. Other connections have requests
+        // too, and a batch costs each member a message and an fsync, however small it is.
+        yield_now().await;
+        batch.extend(std::iter::from_fn(|| inbox.try_recv().ok()).take(BATCH_MAX - batch.len()));
         let batch = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_MAX));
         for part in parts(batch, |proposal| proposal.command.len()) {
             under_way.spawn(road.clone().hand_over(part));
