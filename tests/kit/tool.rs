@@ -33,8 +33,8 @@ pub fn fed(name: &str, arguments: &[&str], input: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The commit that is tested, as git names it.
+/// The commit that is tested: the checkout's, unless the variable `COMMIT` names another.
 pub fn commit() -> String {
-    let named = run("git", &["rev-parse", "--short", "HEAD"]);
+    let named = std::env::var("COMMIT").or_else(|_| run("git", &["rev-parse", "--short", "HEAD"]));
     named.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
 }
