@@ -197,6 +197,9 @@ impl Raft {
 
     /// Returns when Raft has ended, with the reason.
     pub async fn stopped(&self) -> String {
+        // The metrics would wake the caller several times for each write; this changes seldom, and
+        // is closed once Raft has ended.
+        let _ = self.leadership().wait_for(|_| false).await;
         let ended = |metrics: &OpenMetrics| {
             let reason = metrics.running_state.as_ref().err()?;
             self.is_stopped().then(|| reason.to_string())
