@@ -6,7 +6,7 @@
 #
 #   kill, isolate, drill   as in benches/regions, whose RESULTS.md keeps them (20, 22 and 62 minutes)
 #   calm                   leaders that change without a fault (MINUTES=60)
-#   seeds                  writes applied twice or lost in the simulation (SEEDS=5000)
+#   seeds                  writes applied twice or lost in the simulation (SEEDS=5000, from FROM=1 on; 35 minutes)
 #   faults                 the same in jepsen's matrix for kill, pause and partition, of which results are kept
 #   speed                  puts at full load, beside the build that BEFORE names
 set -euo pipefail
@@ -37,9 +37,9 @@ calm() {
 }
 
 seeds() {
-    local seeds=${SEEDS:-5000} wrong=0
-    make --no-print-directory simulate SEEDS="$seeds" >&2 || wrong=1
-    row "writes applied twice or lost: $seeds seeds, the first found" "$wrong" '<=' 0 ''
+    local seeds=${SEEDS:-5000} from=${FROM:-1} wrong=0
+    ORRERY_SIM_FROM=$from make --no-print-directory simulate SEEDS="$seeds" >&2 || wrong=1
+    row "writes applied twice or lost: seeds $from to $((from + seeds - 1))" "$wrong" '<=' 0 ''
 }
 
 faults() {

@@ -29,11 +29,15 @@ const POLL: Duration = Duration::from_millis(20);
 /// # Errors
 /// It takes too long, or members differ.
 pub(crate) async fn wait(shared: Shared, work: Vec<JoinHandle<()>>) -> Result<i64, String> {
-    bounded(RECOVERY, "no write goes through", write_somewhere(&shared, "recovered")).await?;
+    let recovered =
+        bounded(RECOVERY, "no write goes through", write_somewhere(&shared, "recovered")).await?;
     shared.finishing.store(true, Ordering::Relaxed);
     for client in work {
         client.await.map_err(|error| error.to_string())?;
     }
+    // A hello that the last cut has swallowed keeps two members apart for the five seconds that a
+    // handshake may take, and a leader without a quorum ends no lease.
+    bounded(RECOVERY, "members do not get together", all_at(&shared, recovered)).await?;
     bounded(LEASES_GONE, "leases outlive their time", leases_gone(&shared)).await?;
     let written =
         bounded(RECOVERY, "no last write goes through", write_somewhere(&shared, "last")).await?;
