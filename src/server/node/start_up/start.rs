@@ -109,27 +109,22 @@ impl Running {
         let introduction = Introduction::new(&options, !founders.is_empty(), end.clone());
         let asking = (handles.node.reader.clone(), handles.node.proposer.clone());
         let watchman = Watchman::new(comparison, options.corruption, asking, told.alarms);
-        let (tasks, stop) =
-            run_all(
-                handles.work.into_iter().chain([
-                    jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
-                    jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
-                    roles::keep_log(&options, raft.clone(), storage.clone(), meter),
-                    witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
-                    told.compactions.run(storage, raft.clone()).boxed(),
-                    address_members(peers.clone(), members.clone(), raft.participants()).boxed(),
-                    introduce(handles.node.clone(), raft.clone(), members.clone(), introduction)
-                        .boxed(),
-                    Traveller::new(&options, &handles.node.membership, &members, &end)
-                        .run()
-                        .boxed(),
-                    handles.placement.clone().keep(handles.node.proposer.clone()).boxed(),
-                    handles.timekeeper.clone().suspect().boxed(),
-                    handles.timekeeper.run(handles.node.proposer.clone()).boxed(),
-                    handles.node.space.clone().watch(raft.clone()).boxed(),
-                    watchman.run(raft.clone()).boxed(),
-                ]),
-            );
+        let jobs = [
+            jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
+            jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
+            roles::keep_log(&options, raft.clone(), storage.clone(), meter),
+            witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
+            told.compactions.run(storage, raft.clone()).boxed(),
+            address_members(peers.clone(), members.clone(), raft.participants()).boxed(),
+            introduce(handles.node.clone(), raft.clone(), members.clone(), introduction).boxed(),
+            Traveller::new(&options, &handles.node.membership, &members, &end).run().boxed(),
+            handles.placement.clone().keep(handles.node.proposer.clone()).boxed(),
+            handles.timekeeper.clone().suspect().boxed(),
+            handles.timekeeper.run(handles.node.proposer.clone()).boxed(),
+            handles.node.space.clone().watch(raft.clone()).boxed(),
+            watchman.run(raft.clone()).boxed(),
+        ];
+        let (tasks, stop) = run_all(handles.work.into_iter().chain(jobs));
         Ok(Running {
             node: handles.node,
             raft,
