@@ -20,7 +20,9 @@ mod source {
         pub(crate) mod validate;
         pub(crate) mod who;
 
-        pub(crate) use crate::stand_in::{aside, metrics::Metrics, stats, status};
+        pub(crate) use crate::stand_in::{
+            ListenerDefault, aside, kv, metrics::Metrics, stats, status,
+        };
     }
 
     pub(crate) mod settings;

@@ -38,6 +38,16 @@ pub(crate) mod node {
     }
 }
 
+/// No listener has one.
+#[derive(Clone, Copy)]
+pub(crate) struct ListenerDefault;
+
+pub(crate) mod kv {
+    use base::proto::etcdserverpb::RangeStreamResponse;
+
+    pub(crate) type Messages = futures::stream::Empty<Result<RangeStreamResponse, tonic::Status>>;
+}
+
 /// Answers are encoded where they are.
 pub(crate) mod aside {
     pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
@@ -120,6 +130,10 @@ pub(crate) mod status {
         fn from(never: node::Error) -> Status {
             match never {}
         }
+    }
+
+    pub(crate) fn answer_too_large(bytes: usize) -> Status {
+        Status::new(Code::ResourceExhausted, bytes.to_string())
     }
 
     pub(crate) fn of_body(error: axum::Error) -> Status {

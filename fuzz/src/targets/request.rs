@@ -1,6 +1,9 @@
 //! Requests as a client sends them, through the gate and the decoder to the checks.
 //!
-//! An input is the method, the settings and the size of the chunks, then the body of the call.
+//! An input is the method, the settings and the size of the chunks, then the body of the call. It
+//! is sent twice: the long way, and offered to the short one first.
+
+mod checked;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -23,7 +26,7 @@ use tower::{Layer, ServiceExt, service_fn};
 use super::Script;
 use crate::{
     grpc::{
-        gate::{self, Admission, Gate},
+        gate::{self, Admission, Gate, ShortWay},
         method,
         require_leader::Leadership,
         validate,
@@ -93,7 +96,7 @@ pub fn run(input: &[u8]) {
 
 fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
     let (_leader, receiver) = watch::channel(Some(MemberId(1)));
-    let gate = Gate {
+    let gate = Arc::new(Gate {
         admission: Admission {
             leadership: Leadership::new(receiver, || Duration::from_secs(1)),
             serves: Arc::new(|| Serves::Everybody),
@@ -102,15 +105,17 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
         metrics: Default::default(),
         let_in: Arc::new(|_, _| Box::pin(std::future::ready(Ok(())))),
         stopping: CancellationToken::new(),
-    };
+    });
     let chunks = body.chunks(chunk_bytes).map(|chunk| Ok::<_, Infallible>(chunk.to_vec()));
-    let request = Request::builder()
-        .method("POST")
-        .version(Version::HTTP_2)
-        .uri(path)
-        .header(header::CONTENT_TYPE, "application/grpc")
-        .body(Body::from_stream(stream::iter(chunks.collect::<Vec<_>>())))
-        .expect("the request is a proper one");
+    let request = || {
+        Request::builder()
+            .method("POST")
+            .version(Version::HTTP_2)
+            .uri(path)
+            .header(header::CONTENT_TYPE, "application/grpc")
+            .body(Body::from_stream(stream::iter(chunks.clone().collect::<Vec<_>>())))
+            .expect("the request is a proper one")
+    };
     let service = service_fn(move |request| async move {
         let outcome = serve(request, settings).await;
         Ok::<Response, Infallible>(match outcome {
@@ -118,8 +123,13 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
             Err(status) => status.into_http(),
         })
     });
-    let gated = from_fn_with_state(Arc::new(gate), gate::pass).layer(service);
-    let _ = block_on(gated.oneshot(request));
+    let short = ShortWay::new(gate.clone(), Arc::new(checked::Checked(settings)));
+    let gated = from_fn_with_state(gate, gate::pass).layer(service);
+    let _ = block_on(gated.clone().oneshot(request()));
+    match short.take(request()) {
+        Ok(answering) => drop(block_on(answering)),
+        Err(request) => drop(block_on(gated.oneshot(request))),
+    }
 }
 
 /// What the services of the server do with a request until they ask the node.
