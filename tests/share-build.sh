@@ -24,5 +24,7 @@ done
 if [ -d "$last/proto" ] && diff -rq "$last/proto" proto >/dev/null; then
     find proto -type d -exec touch -r "$last/{}" {} \;
 fi
+# The script lies outside of its crate, so cargo has noted it by the path of the other checkout, and would look there.
+cmp -s "$last/proto/build.rs" proto/build.rs || rm -f "$1"/*/.fingerprint/orrery-base-*/dep-build-script-*
 mkdir -p "$1"
 echo "$PWD" >"$stamp"
