@@ -22,7 +22,7 @@ SPEED = server=$(SHIPPED_BIN) && peers=$$(tests/interop/build-peers.sh benchmark
 	&& $(CARGO_TARGET_DIR)/debug/speed --ours $$server --other $${ETCD:-$$peers/etcd} --benchmark $$peers/benchmark
 # Results are kept only of a run that is as benches/RESULTS.md describes it.
 SPEED_COMMIT = $${COMMIT:-$$(git rev-parse --short HEAD)$$(git diff --quiet HEAD -- src proto || echo ' and changes')}
-SPEED_ROWS = $(if $(SHORT)$(ETCD)$(ARGS),,--keep "$(SPEED_COMMIT)") $(ARGS) $(ROWS)
+SPEED_ROWS = $(if $(SHORT)$(ETCD)$(ARGS),,--keep "$(SPEED_COMMIT)") $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS) $(ROWS)
 REGIONS = server=$(SHIPPED_BIN) && ORRERY_BIN=$$server ETCD_BIN=$(PEERS)/etcd cargo bench --profile dev --bench regions --
 # Built with the tests, so that nothing is built twice: tests turn on features of dependencies.
 TESTED_BIN = $${ORRERY_BIN:-$$(tests/share-build.sh '$(CARGO_TARGET_DIR)' \
@@ -77,7 +77,7 @@ fault-rounds: ## twenty rounds of kills and ten of power loss
 big-restart: ## 1 GiB loaded, SIGKILL, restart: time to the first get, and memory
 	$(PROCESSES) --ignored --nocapture --test-threads=1 cluster::big_restart::
 
-bench: ## what requests cost beside etcd or another build (SHORT=1: five minutes; ROWS=..., ETCD=..., ARGS=--help)
+bench: ## what requests cost beside etcd or another build (SHORT=1: five minutes; ROWS=..., ROUNDS=5, ETCD=..., ARGS=--help)
 	@$(SPEED) $(if $(SHORT),--length seconds --size brief) $(SPEED_ROWS)
 
 speed-targets: ## the same with the rows that take hours; fails if a target is missed (ROWS=heartbeat,cliff,api-server,...)

@@ -49,11 +49,14 @@ struct Arguments {
     /// What it is compared with: etcd, or another build
     #[arg(long)]
     other: PathBuf,
+    /// Give the other server no turns: for profiles, and a first look
+    #[arg(long)]
+    alone: bool,
     /// etcd's tool `benchmark`
     #[arg(long)]
     benchmark: PathBuf,
     /// Write the results into benches/, as those of this commit
-    #[arg(long, value_name = "COMMIT", conflicts_with_all = ["size", "rounds"])]
+    #[arg(long, value_name = "COMMIT", conflicts_with_all = ["size", "alone"])]
     keep: Option<String>,
     /// End with status 1 if a target is missed
     #[arg(long)]
@@ -95,7 +98,8 @@ async fn measure(row: &Row, arguments: &Arguments, cores: Cores) -> anyhow::Resu
     let (mut ours, mut other) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds {
         let mut turns = vec![(&arguments.ours, &mut ours)];
-        turns.extend(row.is_compared.then_some((&arguments.other, &mut other)));
+        let is_compared = row.is_compared && !arguments.alone;
+        turns.extend(is_compared.then_some((&arguments.other, &mut other)));
         if round % 2 == 1 {
             turns.reverse();
         }

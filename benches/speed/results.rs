@@ -83,7 +83,11 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
         let Measured { machine, commit, lines } = serde_json::from_slice(&fs::read(file(row))?)
             .with_context(|| file(row).display().to_string())?;
         let (Row { name, title, .. }, table) = (row, table(&lines).replacen("other", "etcd ", 1));
-        write!(page, "\n## {name}\n\n{title}. At {commit}, on {machine}.\n\n{table}")?;
+        let rounds = match lines.first().map_or(0, |line| line.ours.len()) {
+            1 => "One round".to_owned(),
+            rounds => format!("{rounds} rounds"),
+        };
+        write!(page, "\n## {name}\n\n{title}. {rounds} at {commit}, on {machine}.\n\n{table}")?;
         groups.extend(lines.iter().filter_map(|line| group(row, line)));
     }
     if !unknown.is_empty() {
