@@ -45,6 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     tonic_prost_build::configure()
         .bytes(".")
+        .codec_path("crate::proto::Codec")
         // An event goes to many watchers, so it is shared and encoded once.
         .extern_path(".mvccpb.Event", "crate::proto::SharedEvent")
         .extern_path(".mvccpb", "crate::proto::mvccpb")

@@ -1,8 +1,10 @@
 //! The protocol's messages, generated from `proto/`, and the one of them that is written by hand.
 
+mod codec;
 mod role;
 mod shared_event;
 
+pub use codec::Codec;
 pub use shared_event::SharedEvent;
 
 /// The descriptors of the client API: an encoded `google.protobuf.FileDescriptorSet`.

@@ -5,10 +5,12 @@
 //! continues.
 
 use std::{
+    collections::VecDeque,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
     },
+    task::{Poll, ready},
     time::Duration,
 };
 
@@ -119,16 +121,12 @@ async fn judge(
 }
 
 /// The state of a stream.
-struct Serving<R, F, J> {
+struct Serving<R, J> {
     session: WatchSession,
     /// `None` once the client has sent its last request; it still receives responses.
     requests: Option<R>,
     interval: Interval,
-    fill: F,
     judge: J,
-    /// The last response, and since when the connection has been busy with it: it asks for the next
-    /// one when it has room again.
-    given: Option<(Watched, Instant)>,
 }
 
 /// The responses of one stream, which ends when it is dropped or with an error.
@@ -144,35 +142,60 @@ where
     F: Fn(&mut Option<ResponseHeader>),
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
-    let serving = Serving { session, requests: Some(requests), interval, fill, judge, given: None };
-    // Boxed, since it is moved several times for each response.
-    stream::unfold(Some(Box::new(serving)), async |serving| {
+    let serving = Serving { session, requests: Some(requests), interval, judge };
+    // Boxed, since it is moved several times for each round.
+    let mut rounds = Box::pin(stream::unfold(Some(Box::new(serving)), async |serving| {
         let mut serving = serving?;
-        match serving.next_response().await {
-            Ok(response) => Some((Ok(response), Some(serving))),
-            Err(status) => Some((Err(status), None)),
+        let round = serving.next_responses().await;
+        let rest = round.is_ok().then_some(serving);
+        Some((round, rest))
+    }));
+    let mut round = VecDeque::new();
+    // The last response, and since when the connection has been busy with it: it asks for the next
+    // one when it has room again.
+    let mut given: Option<(Watched, Instant)> = None;
+    stream::poll_fn(move |context| {
+        let mut now = Instant::now();
+        if let Some((what, since)) = given.take() {
+            METERS.watch.sent(what, now - since);
+        }
+        loop {
+            if let Some(mut response) = round.pop_front() {
+                let WatchResponse { header, events, .. } = &mut response;
+                fill(header);
+                METERS.watch.events.inc_by(events.len() as u64);
+                given = Some((content(&response), now));
+                return Poll::Ready(Some(Ok(response)));
+            }
+            // An idle stream keeps no memory for responses.
+            round = VecDeque::new();
+            // No more requests are read from a client that does not take its responses.
+            match ready!(rounds.poll_next_unpin(context)) {
+                Some(Ok(next)) => (round, now) = (next, Instant::now()),
+                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
+                None => return Poll::Ready(None),
+            }
         }
     })
 }
 
-impl<R, F, J> Serving<R, F, J>
+impl<R, J> Serving<R, J>
 where
     R: Stream<Item = Result<WatchRequest, Status>> + Unpin,
-    F: Fn(&mut Option<ResponseHeader>),
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
-    async fn next_response(&mut self) -> Result<WatchResponse, Status> {
-        if let Some((what, since)) = self.given.take() {
-            METERS.watch.sent(what, since.elapsed());
-        }
+    /// Waits for a response, and returns it with all others that are ready.
+    async fn next_responses(&mut self) -> Result<VecDeque<WatchResponse>, Status> {
         loop {
-            // No more requests are read from a client that does not take its responses.
-            if let Some(response) = self.session.ready_response() {
-                return Ok(self.give(response));
+            let ready = self.session.ready_responses();
+            if !ready.is_empty() {
+                return Ok(ready);
             }
             tokio::select! {
-                response = self.session.next_response() => {
-                    return Ok(self.give(response.map_err(node::Error::from)?));
+                first = self.session.next_response() => {
+                    let mut all = self.session.ready_responses();
+                    all.push_front(first.map_err(node::Error::from)?);
+                    return Ok(all);
                 }
                 request = next(&mut self.requests) => match request {
                     Some(request) => {
@@ -186,19 +209,6 @@ where
         }
     }
 
-    /// Completes and counts a response that is handed to the connection.
-    fn give(&mut self, mut response: WatchResponse) -> WatchResponse {
-        (self.fill)(&mut response.header);
-        METERS.watch.events.inc_by(response.events.len() as u64);
-        self.given = Some((content(&response), Instant::now()));
-        response
-    }
-}
-
-impl<R, F, J> Serving<R, F, J>
-where
-    J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
-{
     async fn request(&mut self, request: WatchRequest) {
         let refused = match &request.request_union {
             Some(RequestUnion::CreateRequest(create)) => (self.judge)(create).await.err(),

@@ -1,13 +1,13 @@
 //! Building responses: which revisions share one, and how much is made ready at a time.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
 use crate::watch::{
     key_index::KeyIndex,
     published::{Published, key},
-    watcher::Watcher,
+    watcher::{Watcher, fragments, response},
 };
 use base::{
     proto::{SharedEvent, etcdserverpb::WatchResponse},
@@ -33,14 +33,13 @@ pub(crate) struct ResponseBounds {
 pub(crate) struct Responses {
     bounds: ResponseBounds,
     parts: Vec<Part>,
-    /// Position of each watcher's last part.
-    last: HashMap<i64, usize>,
     bytes: usize,
 }
 
 /// The content of one response.
 struct Part {
     watch_id: i64,
+    fragment: bool,
     oldest: Revision,
     newest: Revision,
     revisions: usize,
@@ -50,7 +49,7 @@ struct Part {
 
 impl Responses {
     pub(crate) fn new(bounds: ResponseBounds) -> Responses {
-        Responses { bounds, parts: Vec::new(), last: HashMap::new(), bytes: 0 }
+        Responses { bounds, parts: Vec::new(), bytes: 0 }
     }
 
     /// Whether these should be sent before another revision is added.
@@ -74,7 +73,7 @@ impl Responses {
                     let event = watcher.take(published, place);
                     let bytes = event.encoded_len();
                     self.bytes += bytes;
-                    let part = self.part(id, published.revision, bytes_max);
+                    let part = self.part((id, watcher), published.revision, bytes_max);
                     part.bytes += bytes;
                     part.events.push(event);
                 }
@@ -82,37 +81,47 @@ impl Responses {
         }
     }
 
-    /// The responses, in the order in which they are to be sent: by their first revision, then by
-    /// watcher. Their headers have the revision `head`, or else the newest revision in each.
+    /// Adds the responses to `outbox` in the order in which they are to be sent: by their first
+    /// revision, then by watcher. Their headers have the revision `head`, or else the newest
+    /// revision in each.
     pub(crate) fn finish(
         mut self,
-        watchers: &BTreeMap<i64, Watcher>,
+        outbox: &mut VecDeque<WatchResponse>,
         head: Option<Revision>,
         fragment_bytes_max: usize,
-    ) -> impl Iterator<Item = WatchResponse> {
+    ) {
         self.parts.sort_by_key(|part| (part.oldest, part.watch_id));
-        self.parts.into_iter().flat_map(move |Part { watch_id, newest, events, .. }| {
-            let revision = head.unwrap_or(newest);
-            watchers.get(&watch_id).map_or_else(Vec::new, |watcher| {
-                watcher.responses(watch_id, revision, events, fragment_bytes_max)
-            })
-        })
+        outbox.reserve(self.parts.len());
+        for Part { watch_id, fragment, newest, events, .. } in self.parts {
+            let whole = WatchResponse { events, ..response(watch_id, head.or(Some(newest))) };
+            match fragment {
+                true => outbox.extend(fragments(whole, fragment_bytes_max)),
+                false => outbox.push_back(whole),
+            }
+        }
     }
 
     /// The part for a watcher's events of a revision, which take at most `bytes_max` bytes.
-    fn part(&mut self, watch_id: i64, revision: Revision, bytes_max: usize) -> &mut Part {
-        let at = match self.last.get(&watch_id) {
-            Some(at) if self.may_join(&self.parts[*at], revision, bytes_max) => *at,
-            Some(_) | None => {
-                let at = self.parts.len();
-                let (oldest, newest) = (revision, revision);
-                let (revisions, bytes, events) = (1, 0, Vec::new());
-                self.parts.push(Part { watch_id, oldest, newest, revisions, bytes, events });
-                self.last.insert(watch_id, at);
-                at
-            }
-        };
-        let part = &mut self.parts[at];
+    fn part(
+        &mut self,
+        (watch_id, watcher): (i64, &mut Watcher),
+        revision: Revision,
+        bytes_max: usize,
+    ) -> &mut Part {
+        let last = self.parts.get(watcher.last_part).filter(|part| part.watch_id == watch_id);
+        if !last.is_some_and(|last| self.may_join(last, revision, bytes_max)) {
+            watcher.last_part = self.parts.len();
+            self.parts.push(Part {
+                watch_id,
+                fragment: watcher.fragment,
+                oldest: revision,
+                newest: revision,
+                revisions: 1,
+                bytes: 0,
+                events: Vec::new(),
+            });
+        }
+        let part = &mut self.parts[watcher.last_part];
         if part.newest != revision {
             part.newest = revision;
             part.revisions += 1;

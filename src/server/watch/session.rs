@@ -1,6 +1,6 @@
 //! A stream and what drives it: waiting for the apply loop, and reading the store.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
 use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
@@ -39,7 +39,7 @@ impl Session {
         Session { hub, stream, reading: None, turn: None }
     }
 
-    /// Takes a request from the client. There must be no [`Session::ready_response`].
+    /// Takes a request from the client. [`Session::ready_responses`] must have been taken.
     pub fn request(&mut self, request: WatchRequest) {
         self.stream.request(request);
     }
@@ -54,9 +54,9 @@ impl Session {
         self.stream.tick();
     }
 
-    /// The next response to earlier input, if the client has not taken all.
-    pub fn ready_response(&mut self) -> Option<WatchResponse> {
-        self.stream.next_response()
+    /// The responses to earlier input that have not been taken, in order.
+    pub fn ready_responses(&mut self) -> VecDeque<WatchResponse> {
+        self.stream.take_responses()
     }
 
     /// The next response; its header has only a revision. Nothing is lost if the future is dropped.

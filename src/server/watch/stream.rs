@@ -109,6 +109,11 @@ impl Stream {
         self.outbox.pop_front()
     }
 
+    /// All that [`Stream::next_response`] would return, in order.
+    pub(crate) fn take_responses(&mut self) -> VecDeque<WatchResponse> {
+        mem::take(&mut self.outbox)
+    }
+
     pub(crate) fn has_responses(&self) -> bool {
         !self.outbox.is_empty()
     }
@@ -177,7 +182,7 @@ impl Stream {
             self.position = self.position.max(published.revision);
             self.inbox.pop_front();
         }
-        self.outbox.extend(responses.finish(&self.live, None, self.max_response_bytes));
+        responses.finish(&mut self.outbox, None, self.max_response_bytes);
         Vec::new()
     }
 
@@ -378,7 +383,7 @@ impl Stream {
             }
             is_full
         });
-        self.outbox.extend(responses.finish(readers, Some(head), self.max_response_bytes));
+        responses.finish(&mut self.outbox, Some(head), self.max_response_bytes);
         left.map(|published| published.revision)
     }
 

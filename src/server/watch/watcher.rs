@@ -35,7 +35,10 @@ pub(crate) struct Watcher {
     /// For a live watcher, this is where it went live: from there on it gets what comes.
     pub(crate) next: Revision,
     pub(crate) prev_kv: bool,
-    fragment: bool,
+    /// Where its last response is among those that are being made; any number if it has none there.
+    pub(crate) last_part: usize,
+    /// Its client takes large responses in fragments.
+    pub(crate) fragment: bool,
     progress: Progress,
     without_puts: bool,
     without_deletes: bool,
@@ -67,6 +70,7 @@ impl Watcher {
             registered: head,
             next: start.unwrap_or(head.next()),
             prev_kv: request.prev_kv,
+            last_part: 0,
             fragment: request.fragment,
             progress: match request.progress_notify {
                 true => Progress::WhenIdle { idle: true },
@@ -107,19 +111,6 @@ impl Watcher {
     pub(crate) fn may_hear_of(&self, revision: Revision) -> bool {
         self.start.is_none_or(|start| start <= revision)
     }
-
-    /// The responses that carry these events: one, or several if the client takes fragments of at
-    /// most `max_bytes`.
-    pub(crate) fn responses(
-        &self,
-        id: i64,
-        revision: Revision,
-        events: Vec<SharedEvent>,
-        max_bytes: usize,
-    ) -> Vec<WatchResponse> {
-        let whole = WatchResponse { events, ..response(id, Some(revision)) };
-        if self.fragment { fragments(whole, max_bytes) } else { vec![whole] }
-    }
 }
 
 /// A response without events. If there is no revision, the header says 0.
@@ -133,7 +124,7 @@ pub(crate) fn response(id: i64, revision: Option<Revision>) -> WatchResponse {
 }
 
 /// Splits a response that is not below `max_bytes`; each part has at least one event.
-fn fragments(whole: WatchResponse, max_bytes: usize) -> Vec<WatchResponse> {
+pub(crate) fn fragments(whole: WatchResponse, max_bytes: usize) -> Vec<WatchResponse> {
     if whole.encoded_len() < max_bytes || whole.events.len() < 2 {
         return vec![whole];
     }
