@@ -6,11 +6,7 @@ use super::{
     command::{About, Replicated, Right, Space, State},
     keys,
 };
-use crate::{
-    lease::{self, Lease, TTL_MAX, table},
-    mvcc::Edit,
-    storage,
-};
+use crate::lease::{self, Lease, TTL_MAX, table};
 use base::{
     proto::etcdserverpb::{
         LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
@@ -47,15 +43,21 @@ impl Replicated for LeaseGrantRequest {
     }
 }
 
+/// Deletes the keys of the lease in order, all in one revision, and the lease.
 impl Replicated for LeaseRevokeRequest {
     const ABOUT: About = About::store(RequestKind::LeaseRevoke, Space::TakesNone, Right::ToKeys);
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let id = LeaseId::from_wire(self.id);
         let id = id.ok_or(Rejection::Malformed("a revocation without an id"))?;
-        table::get(state.batch, id)?.ok_or(Rejection::LeaseNotFound(id))?;
+        let attached = table::keys(state.batch, id)?;
+        // Only a lease that exists has keys, so most revocations need one search instead of two.
+        if attached.is_empty() {
+            table::get(state.batch, id)?.ok_or(Rejection::LeaseNotFound(id))?;
+        }
         state.edit(|edit| {
-            revoke(edit, id)?;
+            attached.into_iter().for_each(|key| keys::delete(edit, key, Some(id)));
+            table::remove(edit.batch(), id);
             Ok((Reply::Done, vec![lease::Change::Revoked(id)]))
         })
     }
@@ -78,13 +80,4 @@ impl Replicated for LeaseCheckpointRequest {
         }
         Ok(Effects { leases, ..Effects::done() })
     }
-}
-
-/// Deletes the keys of a lease in order, all in one revision, and the lease.
-fn revoke(edit: &mut Edit<'_, '_>, id: LeaseId) -> Result<(), storage::Error> {
-    for key in table::keys(edit.rows(), id)? {
-        keys::delete(edit, key, Some(id));
-    }
-    table::remove(edit.batch(), id);
-    Ok(())
 }
