@@ -15,6 +15,7 @@ use crate::{
     cluster::{Labels, Role},
     node::upkeep::auto_compaction::Retention,
     settings::{Settings, duration},
+    storage,
 };
 use base::{network::Proxies, tls};
 
@@ -253,7 +254,7 @@ fn settings(raw: &RawConfig) -> Result<Settings, Error> {
             return Err(out_of_range(raw, flag, why));
         }
     }
-    if !(1..=2).contains(&settings.store_format) {
+    if storage::Format::of(settings.store_format).is_none() {
         return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
     }
     if settings.max_learners < 0 {

@@ -25,6 +25,7 @@ use tokio::{
 use crate::{
     cluster::Members,
     lease::{self, ExpiryQueue, Lease, Pace, Renewal},
+    node::requests::leases::NOT_YET,
     raft::{ProposeError, Raft},
     state_machine::known_to_every_release,
 };
@@ -49,9 +50,6 @@ const CHECKPOINT_MAX: usize = 1000;
 
 /// How often to check whether there is something to tell when no renewal asks for it.
 const TELLING_TURN: Duration = Duration::from_millis(100);
-
-/// In place of a lease's seconds: other members must first be told that it has its full time again.
-const NOT_YET: i64 = -1;
 
 /// Knows the time that leases have left while this member leads. Clones share it.
 #[derive(Clone)]

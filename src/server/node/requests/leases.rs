@@ -27,6 +27,9 @@ use base::{
     types::LeaseId,
 };
 
+/// In place of a lease's seconds: other members must first be told that it has its full time again.
+pub(crate) const NOT_YET: i64 = -1;
+
 /// Renewals that wait for the next round. Further ones wait for a place in the queue.
 const QUEUE_MAX: usize = 4096;
 
@@ -140,7 +143,7 @@ async fn renew_together(leader: Leader, waiting: Vec<Waiting>, timeout: Duration
     let ids = waiting.iter().map(|(id, _)| id.get()).collect();
     let asked = leader.ask_while_it_leads(LeasesRenew { ids }, leader.with_elections(timeout));
     let ttls = asked.await.map(|reply| reply.ttls).unwrap_or_default();
-    for ((_, answer), ttl) in waiting.into_iter().zip(ttls).filter(|(_, ttl)| *ttl >= 0) {
+    for ((_, answer), ttl) in waiting.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != NOT_YET) {
         // A client that has given up needs no answer.
         let _ = answer.send(ttl);
     }
