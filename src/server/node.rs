@@ -36,6 +36,7 @@ pub use upkeep::whereabouts::Advertised;
 
 pub use crate::cluster::{Labels, Role};
 use crate::settings::Settings;
+pub(crate) use crate::storage::giving_way;
 pub use crate::watch::{Counts as WatchCounts, Session as WatchSession, WatchHub};
 use base::{proto::region::Recovery, types::Identity};
 

@@ -2,24 +2,37 @@
 //! encoding of large answers.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
+    sync::LazyLock,
     task::{Context, Poll, ready},
+    thread,
+    time::Duration,
 };
 
 use axum::body::Body;
 use futures::executor::block_on;
 use hyper::body::{Body as HttpBody, Bytes, Frame};
 use prost::Message;
-use tokio::task::JoinHandle;
+use tokio::{sync::Semaphore, task::JoinHandle, time::timeout};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use crate::{
     grpc::{kv::parts, status},
-    mvcc, node,
+    mvcc,
+    node::{self, giving_way},
 };
 
 /// Bytes from which encoding an answer costs more than handing it to another thread.
 const LARGE_BYTES: usize = 256 << 10;
+
+/// How long the read of a page keeps its turn. One that takes longer waits for the disk, or walks
+/// over much that it does not return, and must not hold up other lists.
+const TURN_MAX: Duration = Duration::from_millis(5);
+
+/// Turns to read a page, one for each core.
+static TURNS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(thread::available_parallelism().map_or(1, usize::from)));
 
 /// Runs a read on a thread of its own, where it holds up no other request.
 ///
@@ -28,10 +41,29 @@ const LARGE_BYTES: usize = 256 << 10;
 pub(crate) async fn aside<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
-    match tokio::task::spawn_blocking(read).await {
+    match tokio::task::spawn_blocking(|| giving_way(read)).await {
         Ok(outcome) => Ok(outcome.map_err(node::Error::from)?),
         Err(_) => Err(status::read_panicked()),
     }
+}
+
+/// As [`aside`], for the next page of a long answer. Pages take turns: if all lists read at once,
+/// all their pages would be sent at once, ahead of what Raft and short requests need of the runtime.
+pub(crate) async fn next_page<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
+) -> Result<T, Status> {
+    // A task, since the caller is polled only while its client reads, and would keep the turn.
+    let reading = tokio::spawn(async {
+        let turn = TURNS.acquire().await;
+        let mut reading = pin!(aside(read));
+        let in_turn = timeout(TURN_MAX, &mut reading).await;
+        drop(turn);
+        match in_turn {
+            Ok(page) => page,
+            Err(_) => reading.await,
+        }
+    });
+    AbortOnDropHandle::new(reading).await.map_err(|_| status::read_panicked())?
 }
 
 /// Marks an answer for which [`encoded`] is worthwhile.
@@ -112,6 +144,19 @@ mod tests {
         }
         assert!(body.is_end_stream());
         frames
+    }
+
+    #[tokio::test]
+    async fn pages_that_hang_or_are_not_taken_hold_up_no_other() {
+        let (mut held, cores) = (Vec::new(), thread::available_parallelism().unwrap());
+        for _ in 0..cores.get() {
+            let (holding, until_dropped) = std::sync::mpsc::channel::<()>();
+            let mut page = Box::pin(next_page(move || Ok(until_dropped.recv())));
+            assert!(futures::poll!(&mut page).is_pending());
+            held.push((holding, page));
+        }
+        let other = timeout(Duration::from_mins(1), next_page(|| Ok(7))).await;
+        assert_eq!(other.unwrap().unwrap(), 7);
     }
 
     #[tokio::test]

@@ -22,6 +22,9 @@ use base::types::{Revision, SubRevision};
 /// Revisions that one step looks at by default, as in etcd: a few milliseconds of work.
 const REVISIONS_PER_STEP: usize = 1000;
 
+/// Revisions whose removal is written at once. The apply thread waits for each write to end.
+const REVISIONS_PER_WRITE: usize = 50;
+
 /// What a step did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
@@ -45,6 +48,17 @@ pub fn step_towards(storage: &Storage, floor: Revision) -> Result<Step, Error> {
 
 /// As [`step_towards`], looking at this many revisions.
 pub fn step_of(storage: &Storage, floor: Revision, revisions: usize) -> Result<Step, Error> {
+    let (mut step, mut left) = (Step { more: true, removed: 0 }, revisions);
+    while step.more && left > 0 {
+        let part = left.min(REVISIONS_PER_WRITE);
+        let Step { more, removed } = write_of(storage, floor, part)?;
+        (step, left) = (Step { more, removed: step.removed + removed }, left - part);
+    }
+    Ok(step)
+}
+
+/// As [`step_of`], with a single write.
+fn write_of(storage: &Storage, floor: Revision, revisions: usize) -> Result<Step, Error> {
     let snapshot = storage.snapshot();
     let Some(mut round) = begin(&snapshot, floor)? else {
         return Ok(Step { more: false, removed: 0 });

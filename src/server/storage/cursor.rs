@@ -110,7 +110,7 @@ impl<'a> Cursor<'a> {
 
     /// Goes to the next row; stays at the end after the last one.
     pub fn step(&mut self) -> Result<(), Error> {
-        self.snapshot.check_wanted()?;
+        self.snapshot.between_rows()?;
         match self.at {
             At::Stored => self.stored.step(),
             At::Changed(..) => self.step_changed(),

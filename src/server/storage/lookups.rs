@@ -82,7 +82,7 @@ impl<'a> Lookups<'a> {
     /// # Errors
     /// The store can't be read, or the read is no longer wanted.
     pub fn get(&mut self, key: &[u8], neighbours: Neighbours) -> Result<Option<Bytes>, Error> {
-        self.snapshot.check_wanted()?;
+        self.snapshot.between_rows()?;
         self.key.truncate(size_of::<Table>());
         self.key.extend_from_slice(key);
         if let Some(changed) = self.overlay.and_then(|overlay| overlay.get(&self.key)) {

@@ -7,6 +7,8 @@ use tokio::{
     task,
 };
 
+use super::giving_way;
+
 /// Runs a piece of work where it blocks no other task.
 ///
 /// A runtime with one thread has no such place, and runs it directly, so a simulation stays
@@ -15,7 +17,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
     if !has_threads() {
         return work();
     }
-    match task::spawn_blocking(work).await {
+    match task::spawn_blocking(|| giving_way(work)).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => panic::resume_unwind(panic),

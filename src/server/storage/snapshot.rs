@@ -13,6 +13,7 @@ use super::{
     Batch, Caching, Census, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
     engine::engine_error,
     generation::Generation,
+    giving_way,
     latest::Latest,
     tables::{self, MetaKey, Table},
 };
@@ -91,9 +92,12 @@ impl Snapshot {
         Wanted(self.is_unwanted.get_or_init(Arc::default).clone())
     }
 
+    /// Called between two rows of a read, which may pause or end there.
+    ///
     /// # Errors
     /// [`Error::Unwanted`].
-    pub(super) fn check_wanted(&self) -> Result<(), Error> {
+    pub(super) fn between_rows(&self) -> Result<(), Error> {
+        giving_way::step();
         match self.is_unwanted.get().is_some_and(|it| it.load(Ordering::Relaxed)) {
             true => Err(Error::Unwanted),
             false => Ok(()),

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::parts::Views;
 use crate::{
-    grpc::aside::aside,
+    grpc::aside,
     mvcc::{self, Pages},
     state_machine::View,
 };
@@ -58,7 +58,7 @@ impl Chunks {
             let Some(mut chunks) = chunks else { return Ok(None) };
             if chunks.keys.peek().is_none() && !chunks.pages.are_done() {
                 let view = views().await?;
-                chunks = aside(move || chunks.read_on(&view)).await?;
+                chunks = aside::next_page(move || chunks.read_on(&view)).await?;
             }
             let kvs = cut(&mut chunks.keys, chunk_bytes);
             let is_last = chunks.keys.peek().is_none() && chunks.pages.are_done();

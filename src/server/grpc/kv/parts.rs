@@ -24,10 +24,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Response, Status};
 
 use crate::{
-    grpc::{
-        aside::{self, aside},
-        status,
-    },
+    grpc::{aside, status},
     mvcc::{self, Pages},
     node,
     state_machine::View,
@@ -167,7 +164,7 @@ impl Keys {
             return Ok(None);
         };
         let view = views().await.map_err(axum::Error::new)?;
-        let read = aside(move || {
+        let read = aside::next_page(move || {
             let kvs = view.keys().next_page(&mut pages)?;
             Ok((RangeResponse { kvs, ..RangeResponse::default() }.encode_to_vec(), pages))
         });
