@@ -9,8 +9,8 @@ use rand::{RngCore, SeedableRng, rngs::StdRng};
 
 use crate::{connection::Connection, load, stage::Run};
 use base::proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest,
-    RangeResponse, RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+    RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,
     compare::{CompareTarget, TargetUnion},
     request_op::Request,
     response_op::Response,
@@ -143,13 +143,21 @@ impl Keys {
         Ok(())
     }
 
-    /// Deletes all keys with one request.
+    /// Deletes all keys with one request, and waits until all members have done so.
     pub(crate) async fn delete(self, run: &Run) -> anyhow::Result<()> {
         let RangeRequest { key, range_end, .. } = self.all();
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
-        let DeleteRangeResponse { deleted, .. } =
-            run.connection(0).unary("/etcdserverpb.KV/DeleteRange", &request).await?;
-        ensure!(deleted == self.count as i64, "{deleted} of {} keys were deleted", self.count);
+        // It goes on even if it takes longer than a request may.
+        in_time(run.connection(0).unary::<()>("/etcdserverpb.KV/DeleteRange", &request).await)?;
+        let count = RangeRequest { count_only: true, ..self.all() };
+        for member in run.cluster.indices() {
+            let RangeResponse { count: left, .. } = loop {
+                if let Some(counted) = in_time(run.connection(member).unary(RANGE, &count).await)? {
+                    break counted;
+                }
+            };
+            ensure!(left == 0, "{left} of {} keys were not deleted", self.count);
+        }
         Ok(())
     }
 }
@@ -211,6 +219,14 @@ pub(crate) async fn compact(run: &Run) -> anyhow::Result<()> {
     let revision = noted.header.context("no header")?.revision;
     let request = CompactionRequest { revision, physical: true };
     run.connection(0).unary("/etcdserverpb.KV/Compact", &request).await
+}
+
+/// `None` if the server has given up waiting for the answer.
+fn in_time<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match answer {
+        Err(error) if error.to_string().contains("request timed out") => Ok(None),
+        answer => answer.map(Some),
+    }
 }
 
 /// Changes a key if it is as expected, and reads it otherwise.

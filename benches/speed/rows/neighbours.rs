@@ -31,12 +31,13 @@ pub(super) async fn refill(stage: &Stage) -> Figures {
     let (run, keys) =
         (stage.start(Setup::new(3), 12).await?, Keys::pods(stage.count(300_000), 256));
     keys.fill(&run).await?;
-    let work = async {
-        keys.delete(&run).await?;
-        keys::compact(&run).await?;
-        keys.fill(&run).await
-    };
-    beside(stage, &run, work).await
+    let parts = [
+        ("deleting", beside(stage, &run, keys.delete(&run)).await?),
+        ("compacting", beside(stage, &run, keys::compact(&run)).await?),
+        ("writing", beside(stage, &run, keys.fill(&run)).await?),
+    ];
+    let named = |(part, figures): (_, Vec<Figure>)| figures.into_iter().map(move |it| it.of(part));
+    Ok(parts.into_iter().flat_map(named).collect())
 }
 
 pub(super) async fn lists(stage: &Stage) -> Figures {
