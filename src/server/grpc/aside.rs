@@ -48,7 +48,7 @@ pub(crate) async fn aside<T: Send + 'static>(
 }
 
 /// As [`aside`], for the next page of a long answer. Pages take turns: if all lists read at once,
-/// all their pages would be sent at once, ahead of what Raft and short requests need of the runtime.
+/// all their pages would be sent at once, ahead of Raft's messages and of short answers.
 pub(crate) async fn next_page<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
