@@ -6,7 +6,7 @@ use base::proto::command::command::Operation;
 use server::node::Role;
 use tokio::{
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -17,6 +17,11 @@ use super::{
 
 /// A cluster that is left in peace elects a leader and has everybody caught up by then.
 const RECOVERY: Duration = Duration::from_secs(8);
+
+/// How long members wait for the answer to a hello, and then before they try again. Unlike TCP, the
+/// simulated network never repeats one that a cut has swallowed. A leader may lack its quorum for
+/// that long, even after a write has gone through, and ends no lease meanwhile.
+const HANDSHAKE: Duration = Duration::from_secs(6);
 
 /// The longest lease lives two seconds. Twice that, an election for each of the two times that a
 /// leader may have changed meanwhile, and the leader's turn.
@@ -29,16 +34,14 @@ const POLL: Duration = Duration::from_millis(20);
 /// # Errors
 /// It takes too long, or members differ.
 pub(crate) async fn wait(shared: Shared, work: Vec<JoinHandle<()>>) -> Result<i64, String> {
-    let recovered =
-        bounded(RECOVERY, "no write goes through", write_somewhere(&shared, "recovered")).await?;
+    let connected = Instant::now() + HANDSHAKE;
+    bounded(RECOVERY, "no write goes through", write_somewhere(&shared, "recovered")).await?;
     shared.finishing.store(true, Ordering::Relaxed);
     for client in work {
         client.await.map_err(|error| error.to_string())?;
     }
-    // A hello that the last cut has swallowed keeps two members apart for the five seconds that a
-    // handshake may take, and a leader without a quorum ends no lease.
-    bounded(RECOVERY, "members do not get together", all_at(&shared, recovered)).await?;
-    bounded(LEASES_GONE, "leases outlive their time", leases_gone(&shared)).await?;
+    let limit = connected.saturating_duration_since(Instant::now()) + LEASES_GONE;
+    bounded(limit, "leases outlive their time", leases_gone(&shared)).await?;
     let written =
         bounded(RECOVERY, "no last write goes through", write_somewhere(&shared, "last")).await?;
     let last = bounded(RECOVERY, "members do not catch up", all_at(&shared, written)).await?;
