@@ -23,11 +23,15 @@ use crate::{
     results::Measured,
     rows::{Length, ROWS, Row},
     stage::{Cores, Size, Stage},
+    usage::Ticks,
 };
 use testkit::machine;
 
 /// Longer than any row takes with one server, once.
 const TURN_MAX: Duration = Duration::from_hours(2);
+
+/// The part of the processors' time that a host may withhold before a row says so.
+const STOLEN_MAX: f64 = 0.1;
 
 /// What requests cost with this server and with another one, in turns.
 #[derive(Parser)]
@@ -83,11 +87,18 @@ async fn main() -> anyhow::Result<ExitCode> {
     println!("{machine}; beside {}", arguments.other.display());
     for row in ROWS.iter().filter(is_wanted) {
         println!("\n{}: {}", row.name, row.title);
+        let before = Ticks::now()?;
         let lines = measure(row, &arguments, cores).await?;
         print!("{}", results::table(&lines));
+        let (stolen, mut machine) = (Ticks::now()?.stolen_since(before), machine.clone());
+        if stolen > STOLEN_MAX {
+            let percent = stolen * 100.0;
+            machine = format!("{machine}, **whose host withheld {percent:.0} % of the time**");
+            println!("Disturbed: {machine}");
+        }
         is_missed |= lines.iter().any(|line| line.is_met() == Some(false));
         if let Some(commit) = arguments.keep.clone() {
-            results::keep(row, &Measured { machine: machine.clone(), commit, lines })?;
+            results::keep(row, &Measured { machine, commit, lines })?;
         }
     }
     Ok(if is_missed && arguments.targets { ExitCode::FAILURE } else { ExitCode::SUCCESS })

@@ -46,6 +46,35 @@ impl Sub for Disk {
     }
 }
 
+/// Ticks of all processors since the machine started.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticks {
+    worked: f64,
+    /// There was work, but the host of this virtual machine ran something else.
+    stolen: f64,
+}
+
+impl Ticks {
+    /// # Errors
+    /// `/proc/stat` can't be read, or is not as Linux writes it.
+    pub(crate) fn now() -> anyhow::Result<Ticks> {
+        Ticks::parse(&fs::read_to_string("/proc/stat")?).context("/proc/stat has no times")
+    }
+
+    fn parse(stat: &str) -> Option<Ticks> {
+        let fields = stat.split_whitespace().skip(1).take(8).map(|field| field.parse().ok());
+        let fields: [f64; 8] = fields.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+        let [user, nice, system, _idle, _waiting, hard, soft, stolen] = fields;
+        Some(Ticks { worked: user + nice + system + hard + soft, stolen })
+    }
+
+    /// The part of the time that was wanted since `before` and not given, from 0 to 1.
+    pub(crate) fn stolen_since(self, before: Ticks) -> f64 {
+        let (worked, stolen) = (self.worked - before.worked, self.stolen - before.stolen);
+        stolen / (worked + stolen).max(1.0)
+    }
+}
+
 /// Seconds on a processor, in user space and in the kernel, of all threads of a running process.
 pub(crate) fn processor_seconds(pid: u32) -> anyhow::Result<f64> {
     let clock = clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?;
@@ -58,4 +87,17 @@ pub(crate) fn dirtied_bytes(pid: u32) -> anyhow::Result<f64> {
     let counters = fs::read_to_string(format!("/proc/{pid}/io"))?;
     let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     Ok(bytes.context("the kernel does not count what processes write")?.parse()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stolen_time_is_a_part_of_the_time_that_was_wanted() {
+        let before = Ticks::parse("cpu  10 0 10 500 5 0 0 7 0 0\ncpu0 1").unwrap();
+        let after = Ticks::parse("cpu  50 5 20 900 9 1 4 27 0 0\ncpu0 1").unwrap();
+        assert_eq!([after.stolen_since(before), before.stolen_since(before)], [0.25, 0.0]);
+        assert!(Ticks::parse("cpu 1 2 3").is_none());
+    }
 }
