@@ -1,11 +1,12 @@
 //! Numbered keys under a prefix, and the requests that rows make about them. Answers are checked,
 //! so that a server can't be fast by doing less.
 
-use std::{cell::Cell, sync::LazyLock};
+use std::{cell::Cell, convert::Infallible, sync::LazyLock, time::Duration};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
+use tokio::time::sleep;
 
 use crate::{connection::Connection, load, stage::Run};
 use base::proto::etcdserverpb::{
@@ -18,6 +19,7 @@ use base::proto::etcdserverpb::{
 
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
+const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Keys in a page of a list, as kubectl asks for them.
@@ -217,8 +219,19 @@ pub(crate) async fn compact(run: &Run) -> anyhow::Result<()> {
     let txn = guarded(read, is_first, Request::RequestPut(note));
     let noted: TxnResponse = run.connection(0).unary(TXN, &txn).await?;
     let revision = noted.header.context("no header")?.revision;
-    let request = CompactionRequest { revision, physical: true };
-    run.connection(0).unary("/etcdserverpb.KV/Compact", &request).await
+    run.connection(0).unary(COMPACT, &CompactionRequest { revision, physical: true }).await
+}
+
+/// Compacts as kube-apiserver goes on to: at each interval, up to the revision of the one before.
+/// Ends only with an error.
+pub(crate) async fn keep_compacting(run: &Run, interval: Duration) -> anyhow::Result<Infallible> {
+    loop {
+        let read: RangeResponse = run.connection(0).unary(RANGE, &Keys::small(1).one(0)).await?;
+        let revision = read.header.context("no header")?.revision;
+        sleep(interval).await;
+        let request = CompactionRequest { revision, physical: false };
+        run.connection(0).unary::<()>(COMPACT, &request).await?;
+    }
 }
 
 /// `None` if the server has given up waiting for the answer.

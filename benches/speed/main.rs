@@ -27,6 +27,10 @@ use crate::{
 };
 use testkit::machine;
 
+/// The C library's takes a fifth of the generator's time, which members lack on shared cores.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Longer than any row takes with one server, once.
 const TURN_MAX: Duration = Duration::from_hours(2);
 

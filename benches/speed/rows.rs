@@ -59,6 +59,13 @@ pub(crate) const ROWS: &[Row] = &[
         measure: |stage| Box::pin(requests::put(stage, Setup::secure(3))),
     },
     Row {
+        name: "put-compacted",
+        title: "As `put` for 40 s, with a compaction every 10 s, and one of all at the end",
+        length: Length::Hours,
+        is_compared: true,
+        measure: |stage| Box::pin(requests::put_compacted(stage)),
+    },
+    Row {
         name: "put-alone",
         title: "One client puts, to each member in turn",
         length: Length::Seconds,

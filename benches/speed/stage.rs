@@ -109,6 +109,10 @@ impl Stage {
             setup.flags.push(format!("--quota-backend-bytes={QUOTA_BYTES}"));
         }
         let (certificates, members) = (setup.certificates(), setup.data_dirs.len());
+        if certificates.is_some() {
+            // Or etcd serves gRPC through Go's general web server, at several times the cost.
+            setup.flags.push("--listen-client-http-urls=https://127.0.0.1:0".into());
+        }
         let cluster = self.cores.for_members(setup.start()).await?;
         let connect = async |number| {
             let address = cluster.client_address(number % members);

@@ -1,13 +1,13 @@
 //! Puts, transactions and gets of single keys.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
 use super::Figures;
 use crate::{
-    figure::{Figure, Target},
-    keys::{Keys, Objects},
+    figure::{Figure, Target, Unit},
+    keys::{self, Keys, Objects},
     load,
     stage::{Cost, Stage},
 };
@@ -15,7 +15,7 @@ use base::proto::etcdserverpb::RangeRequest;
 use testkit::members::Setup;
 
 /// kube-apiserver opens a connection for each kind of object.
-pub(super) const API_SERVER_CONNECTIONS: usize = 64;
+const API_SERVER_CONNECTIONS: usize = 64;
 
 pub(super) const TXN_CLIENTS: usize = 256;
 
@@ -32,6 +32,26 @@ pub(super) async fn put(stage: &Stage, setup: Setup) -> Figures {
     let (run, keys) = (stage.start(setup, 100).await?, Keys::small(100_000));
     let put = async |number| keys.put(&run, number).await;
     Ok(aimed(run.at_full_load_for(PUTS_MEASURED, 1000, put).await?, 2.0, 0.45))
+}
+
+/// What a write costs for good: its version is removed in the end, and that is counted, too.
+pub(super) async fn put_compacted(stage: &Stage) -> Figures {
+    let (run, keys) = (stage.start(Setup::new(3), 100).await?, Keys::small(100_000));
+    let (time, mut behind) = (stage.time(Duration::from_secs(40)), Duration::ZERO);
+    let load = async {
+        let puts = load::closed(stage.count(1000), time, async |at| keys.put(&run, at).await);
+        let outcome = tokio::select! {
+            outcome = puts => outcome?,
+            ended = keys::keep_compacting(&run, time / 4) => match ended? {},
+        };
+        let ended = Instant::now();
+        keys::compact(&run).await?;
+        behind = ended.elapsed();
+        Ok(outcome)
+    };
+    let Cost { throughput, p50, p99, processor, written, .. } = run.cost(load).await?;
+    let rest = Figure::new("compacting the rest", Unit::Seconds, behind.as_secs_f64());
+    Ok(vec![throughput, p50, p99, processor, written, rest])
 }
 
 pub(super) async fn put_alone(stage: &Stage) -> Figures {

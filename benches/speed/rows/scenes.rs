@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use futures::{StreamExt, stream};
 use tokio::time::sleep;
 
-use super::{Figures, requests::API_SERVER_CONNECTIONS};
+use super::Figures;
 use crate::{
     connection::Connection,
     figure::{Figure, Target, Unit},
@@ -15,6 +16,12 @@ use crate::{
 };
 use testkit::members::Setup;
 
+/// All objects of one kind go over one connection from each of three API servers to each member.
+const CONNECTIONS: usize = 9;
+
+/// Pods that are created or deleted at once.
+const PODS_AT_ONCE: usize = 64;
+
 /// How often a node renews its Lease.
 const RENEWAL_SECONDS: usize = 10;
 
@@ -23,7 +30,7 @@ const RECOVERY_MAX: Duration = Duration::from_mins(1);
 
 /// Starts members, and gives each node its Lease object.
 async fn with_nodes(stage: &Stage, setup: Setup, nodes: usize) -> anyhow::Result<(Run, Objects)> {
-    let run = stage.shared().start(setup, API_SERVER_CONNECTIONS).await?;
+    let run = stage.shared().start(setup, CONNECTIONS).await?;
     let (prefix, count) = ("/registry/leases/kube-node-lease/", stage.count(nodes));
     let leases = Objects::create(Keys { prefix, count, value_bytes: 300 }, &run).await?;
     Ok((run, leases))
@@ -58,14 +65,14 @@ pub(super) async fn cliff(stage: &Stage) -> Figures {
         let stored = fill_up(&run, &pods).await?;
         let full = Instant::now();
         let delete = async |number| Ok(pods.delete(&run, number).await.is_err());
-        let refused =
-            load::each(stored / 2, 64, delete).await?.into_iter().filter(|it| *it).count();
+        let refusals = load::each(stored / 2, PODS_AT_ONCE, delete).await?;
+        let refused = refusals.into_iter().filter(|it| *it).count();
         // A store that refuses this stays full, and the figures say so.
         let _ = keys::compact(&run).await;
         let mut works = false;
         while !works && full.elapsed() < stage.time(RECOVERY_MAX) {
             sleep(Duration::from_millis(50)).await;
-            works = pods.write(&run, stored + 1).await.is_ok();
+            works = pods.write(&run, stored + PODS_AT_ONCE).await.is_ok();
         }
         Ok(vec![
             Figure::new("pods stored", Unit::Count, stored as f64),
@@ -78,10 +85,12 @@ pub(super) async fn cliff(stage: &Stage) -> Figures {
     renewing(&run, &leases, scene).await.1
 }
 
-/// Creates pods until the store is full, and returns how many.
+/// Creates pods until the store is full, and returns how many before the first that is refused.
 async fn fill_up(run: &Run, pods: &Objects) -> anyhow::Result<usize> {
-    for number in 0..pods.keys.count {
-        match pods.write(run, number).await {
+    let create = |number| async move { (number, pods.write(run, number).await) };
+    let mut created = stream::iter(0..pods.keys.count).map(create).buffered(PODS_AT_ONCE);
+    while let Some((number, outcome)) = created.next().await {
+        match outcome {
             Err(error) if error.to_string().contains("space exceeded") => return Ok(number),
             outcome => outcome?,
         }

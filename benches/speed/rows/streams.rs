@@ -91,7 +91,7 @@ pub(super) async fn keep_alive(stage: &Stage) -> Figures {
 pub(super) async fn expiry(stage: &Stage) -> Figures {
     let (run, keys) = (stage.start(Setup::new(3), 3).await?, Keys::small(stage.count(20_000)));
     // Time to grant them all; the last must still have the shortest time that a lease can have.
-    let end = Instant::now() + Duration::from_millis(5000 + keys.count as u64);
+    let end = Instant::now() + Duration::from_millis(5000 + 2 * keys.count as u64);
     let ends = load::each(keys.count, 32, async |number| {
         let (connection, asked) = (run.connection(number), Instant::now());
         let seconds = end.saturating_duration_since(asked).as_secs();
