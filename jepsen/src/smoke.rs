@@ -72,7 +72,7 @@ pub enum Broken {
     Clients,
 }
 
-pub const CONTROLS: [Control; 10] = [
+pub const CONTROLS: [Control; 11] = [
     Control {
         what: "nothing is synced",
         how: Broken::WithoutSyncing,
@@ -117,6 +117,11 @@ pub const CONTROLS: [Control; 10] = [
         what: "an outdated version of a key counts as its newest",
         how: Broken::Failpoint("newest-not-replaced=return"),
         smoke: smoke(Workload::Register, Nemesis::None, 8),
+    },
+    Control {
+        what: "a compaction leaves replaced versions in the index",
+        how: Broken::Failpoint("replaced-versions-stay=return"),
+        smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
         what: "clients rely on a lock alone",

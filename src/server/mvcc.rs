@@ -13,7 +13,7 @@ mod index;
 mod range;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use crate::storage::{self, Snapshot};
 use base::{

@@ -48,7 +48,7 @@ pub use batch::Batch;
 pub use census::{Census, Fences, KeyChange, Part};
 pub use cursor::{Cursor, End};
 pub use families::Format;
-pub(crate) use giving_way::giving_way;
+pub(crate) use giving_way::{ahead_if, giving_way};
 pub use lookups::{Lookups, Neighbours};
 pub use observe::observe_writes;
 pub(crate) use off_thread::{off_thread, spawn_off_thread};

@@ -16,7 +16,10 @@ use bytes::Bytes;
 use orrery_model::KeySpace;
 use proptest::prelude::*;
 use server::{
-    mvcc::{self, compaction},
+    mvcc::{
+        self,
+        compaction::{self, Compactor},
+    },
     state_machine::{Applied, Entry, Payload, Rejection, StateMachine, View},
     storage::{Place, Rows, Scope, Storage, tables::Table},
 };
@@ -24,6 +27,12 @@ use tempfile::TempDir;
 use testkit::directory::take_image;
 
 use super::commands;
+
+fn compact_a_little(compactor: &mut Compactor, storage: &Storage) {
+    if let Some(floor) = view(storage).keys().floor() {
+        compactor.step(storage, floor, 2).unwrap();
+    }
+}
 
 /// What the log may hold: more than keys and leases.
 fn payload() -> impl Strategy<Value = Payload> {
@@ -254,16 +263,19 @@ proptest! {
         log in log(60),
         pauses in prop::collection::vec(any::<bool>(), 60),
     ) {
-        let (eager, lazy) = (memory(), memory());
+        let (eager, lazy, mut compactor) = (memory(), memory(), Compactor::default());
         for (entry, pause) in log.iter().zip(pauses) {
             let entry = std::slice::from_ref(entry);
             prop_assert_eq!(apply(&eager, entry), apply(&lazy, entry));
-            while compaction::step(&eager).unwrap() {}
+            compaction::finish(&eager).unwrap();
             if !pause {
-                compaction::step(&lazy).unwrap();
+                compact_a_little(&mut compactor, &lazy);
             }
         }
         prop_assert_eq!(visible(&eager), visible(&lazy));
+        compaction::finish(&lazy).unwrap();
+        let of_keys = |storage| rows(storage).into_iter().filter(|row| row.0 != "meta");
+        prop_assert!(of_keys(&eager).eq(of_keys(&lazy)));
     }
 
     #[test]
@@ -316,7 +328,7 @@ proptest! {
         let (from, to) = (memory(), memory());
         apply(&from, head);
         if cleaned {
-            compaction::step(&from).unwrap();
+            compact_a_little(&mut Compactor::default(), &from);
         }
         // What the receiver had before does not matter.
         apply(&to, &tail[..tail.len().min(3)]);
@@ -340,6 +352,7 @@ proptest! {
     ) {
         let (storage, mut model) = (memory(), KeySpace::new());
         let mut machine = StateMachine::open(storage.clone()).unwrap();
+        let mut compactor = Compactor::default();
         for (index, (operation, cleanings)) in operations.into_iter().zip(cleanings).enumerate() {
             let expected = model.apply(&operation);
             let id = LogId { term: 1, node: 1, index: index as u64 + 1 };
@@ -356,7 +369,7 @@ proptest! {
                 prop_assert_eq!(told(&applied.events, at), changes(&model, at));
             }
             for _ in 0..cleanings {
-                compaction::step(&storage).unwrap();
+                compact_a_little(&mut compactor, &storage);
             }
         }
         check_against_model(&storage, &model)?;
@@ -387,7 +400,7 @@ proptest! {
         let mut replies = apply(&storage, &log[..flushed]);
         storage.flush().unwrap();
         replies.extend(apply(&storage, &log[flushed..crashed]));
-        compaction::step(&storage).unwrap();
+        compaction::finish(&storage).unwrap();
         take_image(place.path(), image.path());
         replies.extend(apply(&storage, &log[crashed..]));
 

@@ -249,3 +249,10 @@ fn an_outdated_newest_version_is_found() {
     fail::cfg("newest-not-replaced", "return").unwrap();
     check_found(Broken::Not, 20);
 }
+
+#[test]
+#[ignore = "breaks what the others test"]
+fn a_compaction_that_leaves_versions_in_the_index_is_found() {
+    fail::cfg("replaced-versions-stay", "return").unwrap();
+    check_found(Broken::Not, 20);
+}

@@ -174,12 +174,12 @@ fn a_compacted_history_is_saved_as_the_compaction_leaves_it() {
     for floor in [2, 5, 7, 9] {
         let begun = store(history().into_iter().chain([compact(floor)]));
         let done = store(history().into_iter().chain([compact(floor)]));
-        while compaction::step(&done).unwrap() {}
+        compaction::finish(&done).unwrap();
         let bytes = saved(&begun);
         assert_eq!(bytes, saved(&done));
         let again = from_bytes(&bytes, None).unwrap();
         expect_same(&done, &again);
-        assert!(!compaction::step(&again).unwrap());
+        assert_eq!(compaction::finish(&again).unwrap(), 0);
         let view = View::new(done.snapshot()).unwrap();
         for revision in floor..=view.revision().get() {
             let found = hash_kv(&database(&bytes), revision).unwrap();
@@ -239,7 +239,7 @@ fn a_raised_revision_is_the_floor_and_no_key() {
     let view = View::new(again.snapshot()).unwrap();
     let raised = Revision::from_wire(9 + 1000);
     assert_eq!((Some(view.revision()), view.floor()), (raised, raised));
-    while compaction::step(&again).unwrap() {}
+    compaction::finish(&again).unwrap();
     // The raised revision is carried over as it is.
     expect_same(&again, &from_bytes(&saved(&again), None).unwrap());
     let too_far = from_bytes(&saved(&storage), Some(Bump(u64::MAX))).unwrap_err();

@@ -11,19 +11,30 @@
 //! The newest version of each key at or below the floor stays, unless it is a tombstone below the
 //! floor. A tombstone exactly at the floor stays until the next round: a watch that opens there
 //! must see it.
+//!
+//! A round passes through the two tables one after the other, each in its own order: searching for
+//! each revision's key would cost more than writing it did. First the [`sweep`] removes the
+//! replaced versions from the index and notes the others, then the revisions go that it has not
+//! noted. Only the second pass stores how far it is; after a restart the sweep is made again.
+//!
+//! In between, a revision may lack its version, but its key always has one up to the floor. Earlier
+//! releases rely on no more than that when they take over a round.
 
-use super::{Head, history, index};
+mod sweep;
+
+use super::{Head, history};
 use crate::storage::{
-    Batch, Error, Rows, Storage,
-    tables::{self, CompactionRow, MetaKey, Table, VersionRow},
+    Batch, Error, Rows, Snapshot, Storage,
+    tables::{self, CompactionRow, MetaKey, Table},
 };
 use base::types::{Revision, SubRevision};
+use sweep::Sweep;
 
-/// Revisions that one step looks at by default, as in etcd: a few milliseconds of work.
-const REVISIONS_PER_STEP: usize = 1000;
+/// Rows that are removed with one write. The apply thread waits for each write to end.
+const ROWS_PER_WRITE: usize = 200;
 
-/// Revisions whose removal is written at once. The apply thread waits for each write to end.
-const REVISIONS_PER_WRITE: usize = 50;
+/// Rows of the index that count as one revision of a step: they have no values, and many stay.
+const SWEPT_PER_REVISION: usize = 8;
 
 /// What a step did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,41 +45,61 @@ pub struct Step {
     pub removed: u64,
 }
 
-/// Does one step of the current round, or begins the next one. `Ok(true)` asks to be called again.
-/// Steps must not run at the same time as each other, but may run alongside anything else.
-pub fn step(storage: &Storage) -> Result<bool, Error> {
-    let floor = Head::read(&storage.snapshot())?.floor;
-    floor.map_or(Ok(false), |floor| Ok(step_towards(storage, floor)?.more))
+/// Removes what is compacted from a store. A new one goes on where any other has stopped. Steps
+/// must not run at the same time as each other, but may run alongside anything else.
+#[derive(Default)]
+pub struct Compactor {
+    sweep: Option<Sweep>,
 }
 
-/// As [`step`], towards a floor that the store has or has had.
-pub fn step_towards(storage: &Storage, floor: Revision) -> Result<Step, Error> {
-    step_of(storage, floor, REVISIONS_PER_STEP)
+/// Removes all that is below the store's floor, and returns how many versions that were.
+pub fn finish(storage: &Storage) -> Result<u64, Error> {
+    let Some(floor) = Head::read(&storage.snapshot())?.floor else { return Ok(0) };
+    Ok(Compactor::default().step(storage, floor, usize::MAX)?.removed)
 }
 
-/// As [`step_towards`], looking at this many revisions.
-pub fn step_of(storage: &Storage, floor: Revision, revisions: usize) -> Result<Step, Error> {
-    let (mut step, mut left) = (Step { more: true, removed: 0 }, revisions);
-    while step.more && left > 0 {
-        let part = left.min(REVISIONS_PER_WRITE);
-        let Step { more, removed } = write_of(storage, floor, part)?;
-        (step, left) = (Step { more, removed: step.removed + removed }, left - part);
+impl Compactor {
+    /// Goes on with the current round, or begins the next one, towards a floor that the store has
+    /// or has had. Does about the work of removing this many revisions.
+    pub fn step(
+        &mut self,
+        storage: &Storage,
+        floor: Revision,
+        revisions: usize,
+    ) -> Result<Step, Error> {
+        let (mut step, mut left) = (Step { more: true, removed: 0 }, revisions);
+        while step.more && left > 0 {
+            let part = left.min(ROWS_PER_WRITE);
+            let Step { more, removed } = self.write(&storage.snapshot(), floor, part)?;
+            (step, left) = (Step { more, removed: step.removed + removed }, left - part);
+        }
+        Ok(step)
     }
-    Ok(step)
-}
 
-/// As [`step_of`], with a single write.
-fn write_of(storage: &Storage, floor: Revision, revisions: usize) -> Result<Step, Error> {
-    let snapshot = storage.snapshot();
-    let Some(mut round) = begin(&snapshot, floor)? else {
-        return Ok(Step { more: false, removed: 0 });
-    };
-    let mut batch = snapshot.batch();
-    let removed;
-    (round.next, removed) = remove(&snapshot, &mut batch, &round, revisions)?;
-    batch.put(Table::Meta, &MetaKey::Compaction.key(), round.encode());
-    batch.write()?;
-    Ok(Step { more: round.next.main <= round.target || round.target < floor, removed })
+    /// As [`Compactor::step`], with a single write.
+    fn write(
+        &mut self,
+        snapshot: &Snapshot,
+        floor: Revision,
+        revisions: usize,
+    ) -> Result<Step, Error> {
+        // Put back only after the write: it must not be ahead of the store.
+        let sweep = self.sweep.take();
+        let Some(mut round) = begin(snapshot, floor)? else {
+            return Ok(Step { more: false, removed: 0 });
+        };
+        let sweep = sweep.filter(|sweep| sweep.is_of(snapshot, &round));
+        let mut sweep = sweep.unwrap_or_else(|| Sweep::new(snapshot, round));
+        let mut batch = snapshot.batch();
+        let removed = match sweep.kept() {
+            Some(kept) => remove(snapshot, &mut batch, (&mut round, kept), revisions)?,
+            None => sweep.go_on(snapshot, &mut batch, revisions * SWEPT_PER_REVISION)?,
+        };
+        batch.put(Table::Meta, &MetaKey::Compaction.key(), round.encode());
+        batch.write()?;
+        self.sweep = (round.next.main <= round.target).then_some(sweep);
+        Ok(Step { more: self.sweep.is_some() || round.target < floor, removed })
+    }
 }
 
 /// Whether everything below this floor has been removed.
@@ -108,68 +139,40 @@ fn next_round(done: Revision, target: Revision) -> CompactionRow {
     CompactionRow { done, target, next: SubRevision { main: done, sub: 0 } }
 }
 
-/// Removes what one step finds. Returns where the next step starts, and how many versions were
-/// removed.
+/// The second pass: looks at the round's next revisions, and returns how many were removed. `kept`
+/// are those that the sweep has left in the index.
 fn remove(
-    rows: &dyn Rows,
+    snapshot: &Snapshot,
     batch: &mut Batch<'_>,
-    round: &CompactionRow,
+    (round, kept): (&mut CompactionRow, &[SubRevision]),
     revisions: usize,
-) -> Result<(SubRevision, u64), Error> {
-    let mut removed = 0;
-    let mut cursor = rows.cursor(Table::Revisions);
-    cursor.seek(&tables::revision_key(round.next))?;
-    for _ in 0..revisions {
-        let Some((row_key, row)) = cursor.row() else { return Ok((round.end(), removed)) };
-        let at = history::parse_key(row_key)?;
-        if at.main > round.target {
-            return Ok((round.end(), removed));
-        }
-        removed += remove_around(batch, round, at, &history::key(row)?)?;
-        cursor.step()?;
-    }
-    let next = match cursor.row() {
-        Some((row_key, _)) => history::parse_key(row_key)?,
-        None => round.end(),
-    };
-    Ok((next, removed))
-}
-
-/// Removes a change if no read can see it, or else the version that it replaced. Returns how many
-/// versions were removed. A version that was replaced since the previous round needs no search: it
-/// is removed when its own turn comes.
-fn remove_around(
-    batch: &mut Batch<'_>,
-    round: &CompactionRow,
-    at: SubRevision,
-    key: &[u8],
 ) -> Result<u64, Error> {
-    let Some((main, newest)) = index::newest(batch, key, round.target)? else {
-        return Err(Table::Versions.corrupt(format!("no version for the change at {at:?}")));
-    };
-    if main > at.main {
-        remove_version(batch, key, at);
-        return Ok(1);
-    }
     let mut removed = 0;
-    let before = at.main.previous().map(|before| before.min(round.done));
-    if let Some(before) = before
-        && let Some((main, replaced)) = index::newest(batch, key, before)?
-    {
-        remove_version(batch, key, SubRevision { main, sub: replaced.sub() });
-        removed += 1;
-    }
-    match newest {
-        VersionRow::Tombstone { .. } if at.main < round.target => {
-            remove_version(batch, key, at);
+    let mut kept = kept[kept.partition_point(|at| *at < round.next)..].iter().peekable();
+    let mut cursor = snapshot.cursor_over_all(Table::Revisions);
+    cursor.seek(&tables::revision_key(round.next))?;
+    for looked_at in 0.. {
+        let at = cursor.key().map(history::parse_key).transpose()?;
+        round.next = at.filter(|at| at.main <= round.target).unwrap_or(round.end());
+        let (at, Some((row_key, row))) = (round.next, cursor.row()) else { break };
+        if at == round.end() || looked_at == revisions {
+            break;
+        }
+        let is_newest = kept.next_if_eq(&&at).is_some();
+        let is_forgotten = is_newest && history::split(row)?.0 && at.main < round.target;
+        if is_forgotten {
+            let key = tables::escaped(&history::key(row)?);
+            batch.delete(Table::Versions, &tables::version_key(&key, at.main));
+        }
+        if is_forgotten || !is_newest {
+            batch.delete(Table::Revisions, row_key);
             removed += 1;
         }
-        VersionRow::Tombstone { .. } | VersionRow::Put { .. } => {}
+        cursor.step()?;
     }
-    Ok(removed)
-}
-
-fn remove_version(batch: &mut Batch<'_>, key: &[u8], at: SubRevision) {
-    batch.delete(Table::Revisions, &tables::revision_key(at));
-    batch.delete(Table::Versions, &tables::version_key(&tables::escaped(key), at.main));
+    // After one that is missing none has been recognised, so this batch must not be written.
+    match kept.next_if(|at| **at < round.next) {
+        Some(at) => Err(Table::Revisions.corrupt(format!("{at:?} is missing"))),
+        None => Ok(removed),
+    }
 }

@@ -235,7 +235,11 @@ fn step_past(cursor: &mut Cursor<'_>, is_unwanted: impl Fn(&[u8]) -> bool) -> Re
     Ok(false)
 }
 
-fn parse<'a>(key: &'a [u8], row: &[u8]) -> Result<(&'a [u8], Revision, VersionRow), Error> {
+/// A row of the index: its key, still escaped, and the version.
+pub(super) fn parse<'a>(
+    key: &'a [u8],
+    row: &[u8],
+) -> Result<(&'a [u8], Revision, VersionRow), Error> {
     let (key, main) =
         tables::parse_version_key(key).ok_or_else(|| Table::Versions.corrupt("key"))?;
     Ok((key, main, decode(row)?))

@@ -2,6 +2,7 @@
 
 mod counts;
 mod pages;
+mod rounds;
 
 use bytes::Bytes;
 
@@ -19,9 +20,9 @@ use base::{
 };
 
 /// A store that is written without a log.
-struct Store {
-    storage: Storage,
-    head: Head,
+pub(crate) struct Store {
+    pub(crate) storage: Storage,
+    pub(crate) head: Head,
 }
 
 impl Store {
@@ -31,13 +32,13 @@ impl Store {
 
     /// One revision for each word: `a=1` puts, `a=` puts an empty value, `-a` deletes; `a=1,-b`
     /// does both at once.
-    fn of(history: &str) -> Store {
+    pub(crate) fn of(history: &str) -> Store {
         let mut store = Store::new();
         history.split_whitespace().for_each(|word| store.write(word));
         store
     }
 
-    fn write(&mut self, word: &str) {
+    pub(crate) fn write(&mut self, word: &str) {
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
         let mut edit = Edit::new(&mut batch, self.head);
@@ -55,7 +56,7 @@ impl Store {
         batch.write().unwrap();
     }
 
-    fn compact(&mut self, floor: i64) {
+    pub(crate) fn compact(&mut self, floor: i64) {
         self.head.check_compact(floor).unwrap();
         self.head.floor = Some(self.head.check_compact(floor).unwrap());
         let snapshot = self.storage.snapshot();
@@ -65,7 +66,7 @@ impl Store {
     }
 
     fn clean(&self) {
-        while compaction::step(&self.storage).unwrap() {}
+        compaction::finish(&self.storage).unwrap();
     }
 
     fn view(&self) -> View {
@@ -73,7 +74,7 @@ impl Store {
     }
 
     /// All stored revisions, after checking that the index has as many.
-    fn stored(&self) -> Vec<i64> {
+    pub(crate) fn stored(&self) -> Vec<i64> {
         let snapshot = self.storage.snapshot();
         let count = |table| {
             let mut cursor = snapshot.cursor(table);
@@ -211,7 +212,7 @@ fn compaction_keeps_what_a_read_at_the_floor_sees_and_a_tombstone_at_it() {
         }
         assert_eq!(store.stored(), expected, "{history} at {floors:?}");
         assert_eq!(store.all(*floors.last().unwrap()).unwrap(), before);
-        assert!(!compaction::step(&store.storage).unwrap());
+        assert_eq!(compaction::finish(&store.storage), Ok(0));
     };
     //     2   3   4   5  6   7   8
     let history = "a=1 b=1 a=2 -b a=3 b=2 -b";
@@ -248,18 +249,6 @@ fn a_read_among_keys_that_are_gone_passes_over_those_that_it_asks_for() {
     check("k100", "", 2);
     check("k200", "k210", 20);
     check("k500", "k500\0", 2);
-}
-
-#[test]
-fn compaction_goes_on_in_steps_while_the_floor_moves() {
-    let mut store = Store::of(&"a=1 b=1 -a ".repeat(1000));
-    store.compact(1500);
-    assert!(compaction::step(&store.storage).unwrap());
-    let expected = store.all(2999).unwrap();
-    store.compact(2999);
-    store.clean();
-    assert_eq!(store.all(2999).unwrap(), expected);
-    assert_eq!(store.stored(), [2997, 2999, 3000, 3001]);
 }
 
 #[test]

@@ -55,9 +55,8 @@ impl<'a> Batch<'a> {
     /// Puts a version of a user key that is newer than all its others, and is soon looked for.
     /// `key` is [`tables::escaped`].
     pub fn put_newest(&mut self, key: &[u8], at: Revision, row: Bytes) {
-        let row_key = tables::version_key(key, at);
-        self.changes.insert(Table::Versions.key(&row_key), Some(row.clone()));
-        self.note(Table::Versions, &row_key, |main| Change::Newest((main, row)));
+        self.changes.insert(Table::Versions.key(&tables::version_key(key, at)), Some(row.clone()));
+        self.note_version(key, Change::Newest((at, row)));
     }
 
     pub fn delete(&mut self, table: Table, key: &[u8]) {
@@ -65,14 +64,25 @@ impl<'a> Batch<'a> {
         self.note(table, key, Change::Removed);
     }
 
+    /// Deletes a row of [`Table::Versions`] whose user key has a newer one, which costs less.
+    pub fn delete_replaced(&mut self, key: &[u8]) {
+        fail::fail_point!("replaced-versions-stay", |_| ());
+        self.changes.insert(Table::Versions.key(key), None);
+    }
+
     /// Keeps what has been done to a row if it is a version.
     fn note(&mut self, table: Table, key: &[u8], change: impl FnOnce(Revision) -> Change) {
         if table == Table::Versions
-            && self.snapshot.scope() == Scope::Everything
             && let Some((key, main)) = tables::parse_version_key(key)
         {
+            self.note_version(key, change(main));
+        }
+    }
+
+    fn note_version(&mut self, key: &[u8], change: Change) {
+        if self.snapshot.scope() == Scope::Everything {
             let key = self.snapshot.generation().newest.fingerprint(key);
-            self.version_changes.push((key, change(main)));
+            self.version_changes.push((key, change));
         }
     }
 

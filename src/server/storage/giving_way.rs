@@ -31,7 +31,16 @@ thread_local! {
 
 /// Does work on this thread that gives way between the rows it reads.
 pub(crate) fn giving_way<T>(work: impl FnOnce() -> T) -> T {
-    let before = TURN_ENDS.replace(Some(Instant::now() + TURN_MIN));
+    with_turn(Some(Instant::now() + TURN_MIN), work)
+}
+
+/// Does a part of that work without giving way, if it is urgent.
+pub(crate) fn ahead_if<T>(is_urgent: bool, work: impl FnOnce() -> T) -> T {
+    if is_urgent { with_turn(None, work) } else { work() }
+}
+
+fn with_turn<T>(end: Option<Instant>, work: impl FnOnce() -> T) -> T {
+    let before = TURN_ENDS.replace(end);
     let done = work();
     TURN_ENDS.set(before);
     done
@@ -67,6 +76,8 @@ mod tests {
             thread::sleep(TURN_MIN);
             look();
             assert!(TURN_ENDS.get().unwrap() > first);
+            let takes_turns = |is_urgent| ahead_if(is_urgent, || TURN_ENDS.get().is_some());
+            assert_eq!([true, false].map(takes_turns), [false, true]);
         });
         look();
         assert_eq!(TURN_ENDS.get(), None);

@@ -82,6 +82,11 @@ impl Snapshot {
         self.scope
     }
 
+    /// Which store it is of: the number changes whenever another one is installed.
+    pub fn store(&self) -> u64 {
+        self.generation().number()
+    }
+
     pub(super) fn generation(&self) -> &Generation {
         self.moment.owned.borrow_owner()
     }

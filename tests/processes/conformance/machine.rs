@@ -113,7 +113,7 @@ impl Machine {
             Reply::Txn(txn) => frame.txn(&txn),
             Reply::LeaseGrant(grant) => frame.grant(&grant),
             Reply::Compact(_) => {
-                while compaction::step(&self.storage).unwrap() {}
+                compaction::finish(&self.storage).unwrap();
                 frame.only_header(Some(&self.header()))
             }
             Reply::Done => frame.only_header(Some(&self.header())),

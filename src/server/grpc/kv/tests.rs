@@ -49,7 +49,7 @@ fn compact(storage: &Storage, floor: i64) {
     let (head, mut batch) = (Head::read(&snapshot).unwrap(), snapshot.batch());
     Head { floor: Revision::from_wire(floor), ..head }.put(&mut batch);
     batch.write().unwrap();
-    while compaction::step(storage).unwrap() {}
+    compaction::finish(storage).unwrap();
 }
 
 fn view(storage: &Storage) -> View {
