@@ -1,6 +1,7 @@
 //! When requests are sent, and how long they take: as fast as they are answered, or by the clock.
 
 use std::{
+    collections::BTreeMap,
     pin::pin,
     thread,
     time::{Duration, Instant},
@@ -93,11 +94,18 @@ async fn when_due(
     request: impl AsyncFn(usize) -> anyhow::Result<()>,
 ) -> Outcome {
     let (begun, mut outcome) = (Instant::now(), Outcome::default());
+    let mut reasons = BTreeMap::<String, (usize, Duration)>::new();
     let send = async |(number, due): (usize, Instant)| (request(number).await, due.elapsed());
     let mut answers = pin!(times.enumerate().map(send).buffer_unordered(under_way_max));
     while let Some((answer, latency)) = answers.next().await {
-        outcome.failed += usize::from(answer.is_err());
+        if let Err(error) = answer {
+            outcome.failed += 1;
+            reasons.entry(error.to_string()).or_insert((0, begun.elapsed())).0 += 1;
+        }
         outcome.latencies.push(latency.as_secs_f64());
+    }
+    for (reason, (count, first)) in reasons {
+        println!("{count} requests have failed, the first after {first:.1?}: {reason}");
     }
     Outcome { took: begun.elapsed(), ..outcome }
 }

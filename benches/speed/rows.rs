@@ -229,9 +229,9 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "cliff",
-        title: "10,000 nodes; pods of 50 KB fill 1 GiB, then half are deleted, on all cores. \
-                NVIDIA has published that 100,000 nodes and 203,000 such pods filled EKS, which \
-                then refused even deletions",
+        title: "10,000 nodes; pods of 50 KB fill 1 GiB, then half are deleted, on all cores; \
+                Orrery has `--auto-disarm-nospace`. NVIDIA has published that 100,000 nodes and \
+                203,000 such pods filled EKS, which then refused even deletions",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(scenes::cliff(stage)),

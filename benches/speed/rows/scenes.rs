@@ -59,6 +59,8 @@ pub(super) async fn heartbeat(stage: &Stage) -> Figures {
 pub(super) async fn cliff(stage: &Stage) -> Figures {
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--quota-backend-bytes={}", stage.count(1024) << 20));
+    // As a variable, since etcd has no such flag and would refuse to start.
+    setup.environment.push(("ETCD_AUTO_DISARM_NOSPACE".into(), "true".into()));
     let (run, leases) = with_nodes(stage, setup, 10_000).await?;
     let pods = Objects::absent(Keys::pods(100_000, 50_000));
     let scene = async {
