@@ -2,7 +2,7 @@
 
 use nix::sys::resource::{Resource, getrlimit};
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
     DEFAULT_COLUMN_FAMILY_NAME, Options, SliceTransform,
 };
 
@@ -77,7 +77,12 @@ impl Tuning {
     }
 
     fn first(&self, format: Format) -> Options {
-        let mut options = self.any();
+        let mut blocks = self.blocks();
+        // Rows are small, so a file's filter has a megabyte or more. In one piece, all of it would
+        // be read for a search that misses it in the cache.
+        blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        blocks.set_partition_filters(true);
+        let mut options = any(&blocks);
         let is_version = |key: &[u8]| tables::of_all_versions(key).is_some();
         options.set_prefix_extractor(SliceTransform::create(
             "orrery.user-key",
@@ -95,7 +100,7 @@ impl Tuning {
     }
 
     pub(super) fn revisions(&self) -> Options {
-        let mut options = self.any();
+        let mut options = any(&self.blocks());
         // The same on all levels, or a file would be rewritten to change levels.
         options.set_compression_type(DBCompressionType::Lz4);
         // Only revisions that exist are looked for.
@@ -103,7 +108,7 @@ impl Tuning {
         options
     }
 
-    fn any(&self) -> Options {
+    fn blocks(&self) -> BlockBasedOptions {
         let mut blocks = BlockBasedOptions::default();
         blocks.set_block_cache(&self.0);
         blocks.set_bloom_filter(10.0, false);
@@ -111,16 +116,20 @@ impl Tuning {
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
         blocks.set_block_size(16 << 10);
         blocks.set_format_version(5);
-
-        let mut options = Options::default();
-        options.set_block_based_table_factory(&blocks);
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-        options.set_max_write_buffer_number(WRITE_BUFFERS);
-        options.set_level_compaction_dynamic_level_bytes(true);
-        // Deletions also count if they are only half of the rows around them.
-        options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
-        options
+        blocks
     }
+}
+
+/// What holds for all families.
+fn any(blocks: &BlockBasedOptions) -> Options {
+    let mut options = Options::default();
+    options.set_block_based_table_factory(blocks);
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    options.set_max_write_buffer_number(WRITE_BUFFERS);
+    options.set_level_compaction_dynamic_level_bytes(true);
+    // Deletions also count if they are only half of the rows around them.
+    options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
+    options
 }
 
 /// The limit in RocksDB's terms, where -1 means no limit.
@@ -129,4 +138,69 @@ fn open_files_max() -> i32 {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(limit, _)| limit);
     let part = Some(limit / OPEN_FILES_PART).filter(|part| *part < OPEN_FILES_ENOUGH);
     part.and_then(|part| i32::try_from(part).ok()).unwrap_or(-1)
+}
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::{
+        DB, Env, ReadOptions,
+        perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats},
+    };
+
+    use super::*;
+    use crate::storage::tables::Table;
+    use base::types::Revision;
+
+    const KEYS: u32 = 50_000;
+
+    fn key(number: u32, main: i64) -> Vec<u8> {
+        let key = tables::escaped(number.to_string().as_bytes());
+        Table::Versions.key(&tables::version_key(&key, Revision::from_wire(main).unwrap()))
+    }
+
+    /// Even numbers with the revisions 2 and 5, in files of the last level. The cache holds
+    /// nothing, as where the filters of tens of millions of keys crowd each other out.
+    fn filled() -> DB {
+        let mut options = Tuning(Cache::new_lru_cache(1)).first(Format::Two);
+        options.create_if_missing(true);
+        options.set_env(&Env::mem_env().unwrap());
+        let db = DB::open(&options, "/state").unwrap();
+        for main in [2, 5] {
+            (0..KEYS).for_each(|number| db.put(key(2 * number, main), []).unwrap());
+        }
+        db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        // A file that has only been moved from the first level still has its filter pinned.
+        drop(db);
+        DB::open(&options, "/state").unwrap()
+    }
+
+    fn search(db: &DB, key: &[u8]) -> Option<Vec<u8>> {
+        let mut options = ReadOptions::default();
+        options.set_prefix_same_as_start(true);
+        let mut rows = db.raw_iterator_opt(options);
+        rows.seek(key);
+        rows.key().map(<[u8]>::to_vec)
+    }
+
+    #[test]
+    fn a_search_reads_little_although_the_cache_holds_nothing() {
+        let (db, mut read) = (filled(), PerfContext::default());
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        for (number, is_stored) in [(KEYS, true), (KEYS + 1, false)] {
+            read.reset();
+            assert_eq!(search(&db, &key(number, 9)).is_some(), is_stored);
+            let bytes = read.metric(PerfMetric::BlockReadByte);
+            assert!((1..32 << 10).contains(&bytes), "{bytes} for {number}");
+        }
+    }
+
+    #[test]
+    fn no_version_is_missed_where_two_parts_of_a_filter_meet() {
+        let db = filled();
+        for number in (0..2 * KEYS).step_by(2) {
+            for (at, found) in [(9, 5), (4, 2)] {
+                assert_eq!(search(&db, &key(number, at)), Some(key(number, found)));
+            }
+        }
+    }
 }
