@@ -17,6 +17,10 @@ use crate::client::Failed;
 const PREFIX: &str = "mix/";
 const KEYS: u32 = 10;
 
+/// Share of the calls that go to as many other keys. Those stay as they are for longer than history
+/// is kept, so reads meet what a compaction has left of them.
+const QUIET_SHARE: f64 = 0.1;
+
 /// In seconds; short enough for leases to expire within a run.
 const TTLS: std::ops::RangeInclusive<i64> = 2..=6;
 
@@ -38,7 +42,8 @@ pub(super) async fn step(worker: &mut Worker) {
         97..98 => ("revoke", false),
         _ => ("compact", false),
     };
-    let name = format!("{PREFIX}{}", worker.random.random_range(0..KEYS));
+    let first = if worker.random.random_bool(QUIET_SHARE) { KEYS } else { 0 };
+    let name = format!("{PREFIX}{}", first + worker.random.random_range(0..KEYS));
     let begun = worker.begin(f, key.then_some(name.as_str()), json!(null));
     let ended = send(worker, f, &name).await;
     worker.end(begun, ended.map(|revision| (json!(null), revision)));
