@@ -42,8 +42,10 @@ const AFTERMATH: Duration = Duration::from_secs(2);
 /// How many watchers see everything; each begins at another member.
 const RECORDS: usize = 2;
 
-/// Words in a member's log that no run may have.
-const PANICS: [&str; 4] = ["panicked at", "\"level\":\"panic\"", "\"level\":\"fatal\"", "SIGSEGV"];
+/// Words in a member's log that no run may have. The last are for rows that contradict each other;
+/// a damaged file fails its checksum before that.
+const PANICS: [&str; 5] =
+    ["panicked at", "\"level\":\"panic\"", "\"level\":\"fatal\"", "SIGSEGV", "row does not decode"];
 
 /// What a member logs when it refuses to start, as it must when its files are damaged. That it is
 /// down without this reason is noticed separately.
@@ -346,6 +348,7 @@ mod tests {
     #[test]
     fn a_panic_is_bad_and_a_refusal_to_start_is_not() {
         assert!(is_bad(r#"{"level":"fatal","msg":"no data to send"}"#));
+        assert!(is_bad(r#"{"level":"warn","error":"revisions: a row does not decode: key"}"#));
         assert!(is_bad("thread 'main' panicked at src/main.rs:1:1:"));
         assert!(!is_bad(
             r#"{"level":"fatal","msg":"failed to start","error":"CURRENT corrupted"}"#
