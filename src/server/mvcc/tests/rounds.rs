@@ -111,3 +111,15 @@ fn a_missing_revision_ends_the_round_before_it_takes_others_along() {
         assert!(storage.snapshot().get(Table::Revisions, &key).unwrap().is_some());
     }
 }
+
+#[test]
+fn compaction_goes_on_in_steps_while_the_floor_moves() {
+    let mut store = Store::of(&"a=1 b=1 -a ".repeat(1000));
+    store.compact(1500);
+    assert!(Compactor::default().step(&store.storage, revision(1500), 1000).unwrap().more);
+    let expected = store.all(2999).unwrap();
+    store.compact(2999);
+    store.clean();
+    assert_eq!(store.all(2999).unwrap(), expected);
+    assert_eq!(store.stored(), [2997, 2999, 3000, 3001]);
+}
