@@ -185,11 +185,6 @@ impl Raft {
         self.look(committed).unwrap_or(0).max(self.0.applied.index())
     }
 
-    /// Entries committed and not yet applied.
-    pub fn apply_gap(&self) -> u64 {
-        self.committed_index().saturating_sub(self.0.applied.index())
-    }
-
     /// Whether Raft has ended, by order or by an error; nothing will be answered any more.
     pub fn is_stopped(&self) -> bool {
         self.0.runs.is_ended()

@@ -1,10 +1,13 @@
 //! Answering what members ask of the leader, over the wire or in this very process.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
 
 use crate::{
     node::{
@@ -16,7 +19,7 @@ use crate::{
         state::hashes::Hashes,
         upkeep::whereabouts::Whereabouts,
     },
-    raft::{Held, ProposeError, Raft, ReadError},
+    raft::{Applied, Held, ProposeError, Raft, ReadError},
 };
 use base::{
     proto::peer::{
@@ -27,8 +30,12 @@ use base::{
     types::{LeaseId, MemberId, TraceContext},
 };
 
-/// Entries that may be committed and not yet applied before new proposals are refused, as in etcd.
+/// Entries that may be committed and not yet applied before new proposals wait.
 const APPLY_GAP_MAX: u64 = 5000;
+
+/// How long they wait before they are refused, which etcd does at once. Shorter than a request may
+/// take, so that its client learns that it has had no effect.
+const APPLY_GAP_PATIENCE: Duration = Duration::from_secs(4);
 
 /// Bytes of commands that the leader has in hand, from all members. Bounds what the log holds in
 /// memory while its disk is slow; two members' worth of what one may have under way.
@@ -152,7 +159,7 @@ impl Answers {
     }
 
     async fn propose(&self, propose: Propose) -> ProposeReply {
-        if self.raft.apply_gap() > APPLY_GAP_MAX {
+        if !keeps_up(self.raft.applied(), self.raft.committed_index()).await {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
         let _admitted = self.admit(&propose).await;
@@ -162,7 +169,7 @@ impl Answers {
     /// Refuses all commands unless this member leads in the term that the asking one believes, they
     /// come by the newest way, and the asking member needs no snapshot.
     async fn propose_once(&self, from: MemberId, ask: ProposeOnce) -> ProposeReply {
-        if self.raft.apply_gap() > APPLY_GAP_MAX {
+        if !keeps_up(self.raft.applied(), self.raft.committed_index()).await {
             return ProposeReply { overloaded: true, ..Default::default() };
         }
         let propose = ask.propose.unwrap_or_default();
@@ -199,6 +206,14 @@ impl Answers {
             }
         })
     }
+}
+
+/// Waits while the leader is far behind with applying; whether that has ended in time. Other
+/// members answer their clients as they apply, so nothing else slows those down.
+async fn keeps_up(applied: &Applied, committed: u64) -> bool {
+    let near = committed.saturating_sub(APPLY_GAP_MAX);
+    applied.index() >= near
+        || matches!(timeout(APPLY_GAP_PATIENCE, applied.wait(near)).await, Ok(Ok(())))
 }
 
 /// The fates of proposed commands, as the proposing member is told them.
@@ -249,4 +264,21 @@ fn traces(traces: &[Trace]) -> Vec<(usize, TraceContext)> {
         Some((position, TraceContext::decode(&trace.context)?.as_local()))
     };
     traces.iter().filter_map(known).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn proposals_wait_for_a_leader_that_is_behind_and_are_refused_if_it_stays_so() {
+        let applied = Applied::default();
+        assert!(keeps_up(&applied, APPLY_GAP_MAX).await);
+        let applying = async {
+            tokio::time::sleep(APPLY_GAP_PATIENCE / 2).await;
+            applied.advance(100);
+        };
+        assert!(tokio::join!(keeps_up(&applied, APPLY_GAP_MAX + 100), applying).0);
+        assert!(!keeps_up(&applied, APPLY_GAP_MAX + 101).await);
+    }
 }
