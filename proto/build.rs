@@ -18,9 +18,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "etcd/lock.proto",
             "etcd/election.proto",
             "etcd/disk.proto",
+            "orrery/cluster.proto",
             "orrery/command.proto",
             "orrery/peer.proto",
             "orrery/region.proto",
+            "orrery/standby.proto",
         ],
         [PROTO],
     )?;
@@ -50,6 +52,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".mvccpb.Event", "crate::proto::SharedEvent")
         .extern_path(".mvccpb", "crate::proto::mvccpb")
         .extern_path(".authpb", "crate::proto::authpb")
+        // Large and rare, among what is small and moved about all the time.
+        .boxed(".orrery.Command.operation.connection_set")
+        .boxed(".orrery.Command.operation.mirror")
+        .boxed(".orrery.peer.Request.request.clusters")
+        // It holds secrets.
+        .skip_debug([".orrery.Source"])
         .compile_fds(services)?;
 
     let mut compiler = protox::Compiler::new([PROTO])?;

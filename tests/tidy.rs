@@ -27,6 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("mvcc", CORE_PART),
     ("auth", CORE_PART),
     ("alarm", CORE_PART),
+    ("connection", CORE_PART),
     ("state_machine", CORE),
     (
         "exchange",
@@ -60,6 +61,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
+    ("source", &["storage", "proto", "network", "tls", "tool"]),
     ("node", LOWER),
     ("grpc", EDGE),
     (
@@ -87,8 +89,18 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 const CORE_PART: &[&str] = &["storage", "types", "proto"];
-const CORE: &[&str] =
-    &["mvcc", "lease", "auth", "cluster", "alarm", "region", "storage", "types", "proto"];
+const CORE: &[&str] = &[
+    "mvcc",
+    "lease",
+    "auth",
+    "cluster",
+    "alarm",
+    "connection",
+    "region",
+    "storage",
+    "types",
+    "proto",
+];
 /// Of the core, the edge imports the error enums.
 const EDGE: &[&str] = &[
     "settings",
@@ -101,6 +113,8 @@ const EDGE: &[&str] = &[
     "auth",
     "cluster",
     "alarm",
+    "connection",
+    "source",
     "region",
     "watch",
     "tls",
@@ -120,14 +134,24 @@ const FLOORS: &[&str] = &[
     "credentials",
     "space",
     "leader",
+    "connect",
     "orders",
     "upkeep",
     "start_up",
 ];
 
 /// Modules that every member must run to the same bytes.
-const DETERMINISTIC: &[&str] =
-    &["types", "cluster", "lease", "mvcc", "auth", "alarm", "region", "state_machine"];
+const DETERMINISTIC: &[&str] = &[
+    "types",
+    "cluster",
+    "lease",
+    "mvcc",
+    "auth",
+    "alarm",
+    "connection",
+    "region",
+    "state_machine",
+];
 /// Files of those modules that are the leader's own and so may have a clock.
 const NOT_REPLICATED: &[&str] = &["src/server/lease/expiry.rs", "src/server/lease/expiry/tests.rs"];
 /// What would make members differ.

@@ -24,8 +24,8 @@ use tokio::{
 
 pub use places::same_places;
 pub use ports::listen;
-pub use proxied::Proxied;
-pub use proxies::Proxies;
+pub use proxied::{Proxied, tunnel};
+pub use proxies::{Proxies, Proxy};
 
 /// Where a member listens for its peers. Equal if the text means the same place: the case of
 /// letters and the spelling of an IP address don't count.

@@ -1,6 +1,7 @@
 //! The protocol's messages, generated from `proto/`, and the one of them that is written by hand.
 
 mod codec;
+mod connected;
 mod role;
 mod shared_event;
 
@@ -49,8 +50,8 @@ pub mod command {
 
 include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
-/// By this path the messages of members refer to it.
-use command::MemberLog;
+/// By this path the messages of members refer to them.
+use command::{ClustersAnswer, ClustersAsked, MemberLog};
 
 /// What members ask of each other above Raft.
 #[expect(missing_docs, reason = "generated")]
@@ -66,5 +67,17 @@ pub mod region {
         RegionsForceRecoverRequest, RegionsForceRecoverResponse, RegionsOfflineRequest,
         RegionsOnlineRequest, RegionsSetPrioritiesRequest, RegionsShowRequest, RegionsShowResponse,
         RegionsTiming, Role, regions_client, regions_server,
+    };
+}
+
+/// Connected clusters: their service and their commands, which are in the same package, too.
+pub mod connect {
+    pub use super::command::{
+        CertificateEnd, ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
+        ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
+        Connection, ConnectionRemove, ConnectionSet, Connectivity, CopiedRow, CopyEnd, CopyPart,
+        HotKey, KindOfKeys, Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers,
+        Recognised, Source, SourceMember, Stage, StageSet, Standby, StandbyReport, clusters_asked,
+        clusters_client, clusters_server, mirror,
     };
 }

@@ -7,6 +7,7 @@ mod aside;
 mod auth;
 mod client;
 mod cluster;
+mod clusters;
 mod consistency;
 mod downgrade;
 mod election;
@@ -108,6 +109,7 @@ pub fn ways(
     let kv = Kv {
         proposals: proposals.clone(),
         reader: node.reader.clone(),
+        passage: node.passage.clone(),
         credentials: node.credentials.clone(),
         admission: admission.clone(),
         header: header.clone(),
@@ -122,7 +124,7 @@ pub fn ways(
     };
     let lease = Lease {
         proposals,
-        leases: node.leases.clone(),
+        passage: node.passage.clone(),
         reader: node.reader.clone(),
         credentials: node.credentials.clone(),
         header: header.clone(),
@@ -136,17 +138,7 @@ pub fn ways(
         header: header.clone(),
     };
     let watching = watch::service(node, (&header, &kv.levels));
-    let maintenance = Maintenance {
-        status: node.status.clone(),
-        reader: node.reader.clone(),
-        membership: node.membership.clone(),
-        downgrades: node.downgrades.clone(),
-        proposals: kv.proposals.clone(),
-        space: node.space.clone(),
-        saver: node.saver.clone(),
-        credentials: node.credentials.clone(),
-        header: header.clone(),
-    };
+    let maintenance = Maintenance::new(node, kv.proposals.clone(), header.clone());
     let largest = node.settings.message_bytes_max();
     let kv = Arc::new(stats::Told { kv, settings: node.settings });
     let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(largest))
@@ -156,6 +148,7 @@ pub fn ways(
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(largest))
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(largest))
         .add_service(regions::service(node, &header, largest))
+        .add_service(clusters::service(node, &header))
         .add_service(LockServer::new(lock).max_decoding_message_size(largest))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);

@@ -9,6 +9,7 @@ pub mod storage;
 pub mod alarm;
 pub mod auth;
 pub mod cluster;
+pub mod connection;
 pub mod lease;
 pub mod mvcc;
 
@@ -17,6 +18,7 @@ pub mod state_machine;
 pub mod watch;
 
 pub mod raft;
+pub mod source;
 
 pub mod node;
 

@@ -131,6 +131,12 @@ impl View {
         hash::hash_before(&self.snapshot, from, to)
     }
 
+    /// The hash at a revision if the store were compacted at `floor`; `None` if it is compacted
+    /// further, or does not have the revision.
+    pub fn hash_as_if(&self, floor: Option<Revision>, revision: i64) -> Result<Option<u32>, Error> {
+        hash::hash_as_if(&self.snapshot, self.head, floor, revision)
+    }
+
     /// What happened to the keys of `ranges` from revision `from` on, oldest first, without
     /// previous versions. Revisions that touch none of the ranges are left out. Reads at most about
     /// `max_bytes` of stored versions, in whole revisions; the second value is the first revision

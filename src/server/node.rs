@@ -1,5 +1,6 @@
 //! One running member: the handles that services use, and the one place where all parts meet.
 
+mod connect;
 pub mod credentials;
 mod error;
 mod leader;
@@ -12,9 +13,11 @@ mod start_up;
 mod state;
 pub mod upkeep;
 
+pub use connect::{Clusters, Passage};
 pub use credentials::{Credentials, Standing, Who};
 pub use error::Error;
 pub use leader::corruption::{CorruptionRules, Inconsistent};
+pub use leader::formats::FormatKeeper;
 pub use leader::timing::TimingRules;
 pub use leader::versions::VersionPage;
 pub use options::Options;
@@ -83,4 +86,8 @@ pub struct Node {
     pub status: StatusHandle,
     pub space: Space,
     pub credentials: Credentials,
+    /// The way of what clients change, and of their leases.
+    pub passage: Passage,
+    pub clusters: Clusters,
+    pub formats: FormatKeeper,
 }

@@ -5,10 +5,12 @@ mod alarms;
 mod apply;
 mod auth;
 mod command;
+mod connections;
 mod in_force;
 mod keys;
 mod leases;
 mod members;
+mod mirror;
 mod permission;
 mod recovery;
 mod regions;
@@ -23,13 +25,14 @@ use std::sync::Arc;
 
 use crate::{
     alarm::Alarms,
-    auth as rights, cluster, lease,
+    auth as rights, cluster, connection, lease,
     mvcc::{self, Head},
     storage::{self, Scope, Storage},
 };
 use base::{
     proto::{
         command::Command,
+        connect::Standby,
         etcdserverpb::{
             AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, Member, PutResponse,
             TxnResponse,
@@ -45,6 +48,7 @@ use command::Reach;
 pub use crate::storage::Position;
 pub use alarms::txn_takes_space;
 pub use command::{About, about, known_to_every_release, name_of};
+pub use connections::{RAISED_BY, has_data};
 pub use in_force::InForce;
 pub use permission::{Denied, Judge};
 pub use view::View;
@@ -77,6 +81,8 @@ pub struct Applied {
     pub members_changed: bool,
     /// The active alarms have changed.
     pub alarms_changed: bool,
+    /// The connections to other clusters have changed, or the stage.
+    pub connections_changed: bool,
     /// Changes that tokens depend on.
     pub auth: Vec<rights::Change>,
 }
@@ -92,6 +98,8 @@ pub enum Reply {
     /// Compaction continues in the background; the floor is in force. Also the answer to a forced
     /// recovery.
     Compact(Compacted),
+    /// A snapshot of the source is in force, with its revision and its floor.
+    Copied,
     LeaseGrant(LeaseGrantResponse),
     Alarm(AlarmResponse),
     /// The list after the change, and the member that it was about.
@@ -128,6 +136,7 @@ pub enum Rejection {
     Corrupt,
     Auth(rights::Rejection),
     Region(region::Rejection),
+    Connection(connection::Rejection),
     /// The command itself is invalid; the checks at the edge let none through.
     Malformed(&'static str),
 }
@@ -139,6 +148,7 @@ pub struct StateMachine {
     head: Head,
     alarms: Alarms,
     rules: Arc<rights::Rules>,
+    standby: Standby,
     in_force: InForce,
 }
 
@@ -164,9 +174,10 @@ impl StateMachine {
         let (position, head) = (snapshot.position()?, Head::read(&snapshot)?);
         let alarms = Alarms::read(&snapshot)?;
         let rules = Arc::new(rights::Rules::read(&snapshot)?);
+        let standby = connection::standby(&snapshot)?;
         drop(snapshot);
         in_force.settle(rules.clone());
-        Ok(StateMachine { storage, position, head, alarms, rules, in_force })
+        Ok(StateMachine { storage, position, head, alarms, rules, standby, in_force })
     }
 
     pub fn position(&self) -> &Position {
@@ -188,7 +199,7 @@ impl StateMachine {
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
         let (mut head, mut alarms, mut membership) = (self.head, self.alarms.clone(), None);
-        let mut rules = self.rules.clone();
+        let (mut rules, mut standby) = (self.rules.clone(), self.standby.clone());
         let mut applied = Vec::with_capacity(entries.len());
         for entry in entries {
             let effects = match entry.payload {
@@ -206,6 +217,7 @@ impl StateMachine {
                         head: &mut head,
                         alarms: &mut alarms,
                         rules: &mut rules,
+                        standby: &mut standby,
                         index: entry.id.index,
                     };
                     apply::apply(state, command)?
@@ -226,7 +238,7 @@ impl StateMachine {
             self.in_force.settle(rules.clone());
             self.rules = rules;
         }
-        (self.head, self.alarms) = (head, alarms);
+        (self.head, self.alarms, self.standby) = (head, alarms, standby);
         self.position.applied = Some(last);
         self.position.membership = membership.or(self.position.membership.take());
         Ok(applied)
@@ -249,6 +261,7 @@ impl Applied {
                 leases: effects.leases,
                 members_changed: effects.members_changed,
                 alarms_changed: effects.alarms_changed,
+                connections_changed: effects.connections_changed,
                 auth: effects.auth,
             },
             Err(rejection) => Applied {
@@ -258,6 +271,7 @@ impl Applied {
                 leases: Vec::new(),
                 members_changed: false,
                 alarms_changed: false,
+                connections_changed: false,
                 auth: Vec::new(),
             },
         }

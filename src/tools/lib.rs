@@ -3,6 +3,7 @@
 
 mod certs;
 mod chaos;
+mod cluster;
 mod detached;
 mod down;
 mod kept;
@@ -23,6 +24,7 @@ pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 pub fn named(word: &str) -> Option<Tool> {
     Some(match word {
         "certs" => certs::run,
+        "cluster" => cluster::run,
         "region" => region::run,
         "chaos" => chaos::run,
         "sla" => sla::run,

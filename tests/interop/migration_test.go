@@ -158,12 +158,7 @@ func expectSameAnswers(t *testing.T, file string) {
 // populate gives a server a history, and leases, and says where it ends.
 func populate(t *testing.T, s server, stream uint64) history {
 	t.Helper()
-	seed := uint64(time.Now().UnixNano())
-	if given := os.Getenv("SEED"); given != "" {
-		seed = must(strconv.ParseUint(given, 10, 64))
-	}
-	t.Logf("SEED=%d", seed)
-	h := history{random: rand.New(rand.NewPCG(seed, stream)), revision: 1}
+	h := newHistory(t, stream)
 	for range migrationRequests {
 		request := h.next()
 		if answer, err := s.ask(t.Context(), request); err == nil {
@@ -270,4 +265,15 @@ func contents(t *testing.T, dir string) string {
 		return err
 	}))
 	return string(must(json.Marshal(digests)))
+}
+
+// newHistory prints its seed. Each test has a stream of its own.
+func newHistory(t *testing.T, stream uint64) history {
+	t.Helper()
+	seed := uint64(time.Now().UnixNano())
+	if given := os.Getenv("SEED"); given != "" {
+		seed = must(strconv.ParseUint(given, 10, 64))
+	}
+	t.Logf("SEED=%d", seed)
+	return history{random: rand.New(rand.NewPCG(seed, stream)), revision: 1}
 }

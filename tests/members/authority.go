@@ -82,8 +82,8 @@ func (a *Authority) Issue(name string, groups ...string) (Pair, error) {
 	})
 }
 
-// Sign writes a certificate with this content, from now on for a week, into files of that name. What is signed
-// first becomes the authority.
+// Sign writes a certificate with this content, for a week unless it says otherwise, into files of that name.
+// What is signed first becomes the authority.
 func (a *Authority) Sign(file string, content *x509.Certificate) (Pair, error) {
 	files := a.Pair(file)
 	key, err := a.WriteKey(file)
@@ -93,7 +93,10 @@ func (a *Authority) Sign(file string, content *x509.Certificate) (Pair, error) {
 	if content.SerialNumber, err = rand.Int(rand.Reader, big.NewInt(1<<62)); err != nil {
 		return files, err
 	}
-	content.NotBefore, content.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(validity)
+	content.NotBefore = time.Now().Add(-time.Hour)
+	if content.NotAfter.IsZero() {
+		content.NotAfter = time.Now().Add(validity)
+	}
 	content.BasicConstraintsValid = true
 	if content.KeyUsage == 0 {
 		content.KeyUsage = x509.KeyUsageKeyEncipherment | x509.KeyUsageDigitalSignature

@@ -245,10 +245,10 @@ async fn a_directory_of_a_later_format_is_refused() {
     let mut cluster = setup.prepare();
     let identity = dir.join("orrery.json");
     let before = fs::read_to_string(&identity).unwrap();
-    fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 3", 1)).unwrap();
+    fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 9", 1)).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
     let log = cluster.log(0);
-    let words = "has format 3, and this release reads formats up to 2; start a newer release";
+    let words = "has format 9, and this release reads formats up to 3; start a newer release";
     assert!(log.contains(words), "{log}");
 
     fs::write(&identity, before).unwrap();

@@ -398,13 +398,25 @@ pub(crate) fn log_options() -> log::Options {
     }
 }
 
+/// As if somebody asked the leader again and again for what needs the newest commands.
+async fn want_format(node: server::node::Node, newest: Format) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        if *node.status.leader().borrow() == Some(node.identity.member) {
+            let _ = node.formats.require(newest).await;
+        }
+    }
+}
+
 async fn live(options: Options, requests: door::Requests, shared: Arc<Mutex<Shared>>) {
+    let newest = options.formats.newest();
     let ended = match Running::start(options).await {
         Err(error) => format!("did not start: {error}"),
         Ok(running) => {
             let running = Arc::new(running);
             shared.lock().unwrap().running = Some(running.clone());
             tokio::spawn(door::serve(running.node.clone(), requests));
+            tokio::spawn(want_format(running.node.clone(), newest));
             let ended = running.ended().await;
             if let Ended::Recovering(recovery) = &ended {
                 shared.lock().unwrap().recovery = Some(*recovery);

@@ -11,7 +11,7 @@ use super::{
 
 /// What the older program knows, and the newer one.
 pub(super) const OLDER: Format = Format::FIRST;
-const NEWER: Format = Format(3);
+const NEWER: Format = Format::CONNECTS;
 
 impl World {
     /// In half of all runs.

@@ -38,6 +38,10 @@ use crate::{
 use base::{
     proto::{
         command::{Command, command::Operation},
+        connect::{
+            ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
+            ClustersSwitchRequest,
+        },
         etcdserverpb::{
             self, AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashRequest,
             LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberAddRequest,
@@ -188,6 +192,7 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
             call.plain::<LeaderRequest>().await
         }
+        path if path.starts_with("/orrery.Clusters/") => serve_clusters(path, call).await,
         // A library's; it has a message of one string.
         path if path.starts_with("/grpc.health.v1.Health/") => call.plain::<StatusRequest>().await,
         path => {
@@ -198,6 +203,17 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
                 (None, None) => panic!("the server decodes requests to {path}, and no target does"),
             }
         }
+    }
+}
+
+/// Connected clusters. What is asked for is checked by the leader.
+async fn serve_clusters(path: &str, call: Call) -> Outcome {
+    match path.trim_start_matches("/orrery.Clusters/") {
+        "Add" => call.plain::<ClustersConnectRequest>().await,
+        "List" => call.plain::<ClustersListRequest>().await,
+        "Cutover" | "Rollback" => call.plain::<ClustersSwitchRequest>().await,
+        "Delete" => call.plain::<ClustersDeleteRequest>().await,
+        method => panic!("the server decodes requests to Clusters/{method}, and no target does"),
     }
 }
 

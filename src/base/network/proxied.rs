@@ -42,11 +42,20 @@ async fn through(sockets: &TunedSockets, proxy: &Proxy, to: &Address) -> io::Res
         return Err(io::Error::new(io::ErrorKind::Unsupported, why));
     }
     let at = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
-    // A proxy that is down says nothing about the member behind it.
-    let down = |error: io::Error| {
-        io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {error}"))
-    };
-    let mut stream = sockets.dial(&at).await.map_err(down)?;
+    tunnel(sockets.dial(&at).await.map_err(|error| down(proxy, &error))?, proxy, to).await
+}
+
+/// A proxy that is down says nothing about the member behind it.
+fn down(proxy: &Proxy, error: &io::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {error}"))
+}
+
+/// Makes a stream to a proxy one to an address behind it. The caller bounds the time.
+///
+/// # Errors
+/// Names the proxy, and what it has answered.
+pub async fn tunnel(mut stream: Stream, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
+    let down = |error: io::Error| down(proxy, &error);
     ask(&mut stream, proxy, to).await.map_err(down)?;
     let mut answer = BytesMut::new();
     let head = loop {

@@ -59,22 +59,39 @@ impl Proxies {
         }
     }
 
-    /// The proxy through which the member at this URL is reached; `None` for none.
-    pub fn of(&self, url: &PeerUrl) -> Option<&Proxy> {
-        let Address::Tcp { host, port } = &url.address else { return None };
-        let proxy = if url.tls { self.https.as_ref() } else { self.http.as_ref() }?;
-        self.is_used(host, *port).then_some(proxy)
+    /// The same from flags, where what makes no sense is a mistake.
+    ///
+    /// # Errors
+    /// Names the flag; not its value, which may hold a password.
+    pub fn named(https: &str, http: &str, exempt: &str) -> Result<Proxies, String> {
+        for (flag, text) in [("--proxy-https", https), ("--proxy-http", http)] {
+            let is_known = |proxy: Proxy| ["http", "https"].contains(&proxy.scheme.as_str());
+            if !text.is_empty() && !Proxy::parse(text).is_some_and(is_known) {
+                return Err(format!("{flag} is no URL like http://host:3128 or https://host:443"));
+            }
+        }
+        Ok(Proxies::parse(https, http, exempt))
     }
 
-    fn is_used(&self, host: &str, port: u16) -> bool {
-        let ip: Option<IpAddr> = host.parse().ok();
-        let ip = ip.map(|ip| ip.to_canonical());
-        if host == "localhost" || ip.is_some_and(|ip| ip.is_loopback()) {
-            return false;
-        }
-        let (host, port) = (host.trim().to_lowercase(), port.to_string());
-        !self.exempt.iter().any(|exempt| exempt.covers(&host, ip, &port))
+    /// The proxy through which the member at this URL is reached; `None` for none.
+    pub fn of(&self, url: &PeerUrl) -> Option<&Proxy> {
+        let Address::Tcp { host, .. } = &url.address else { return None };
+        let is_loopback = host == "localhost" || ip(host).is_some_and(|ip| ip.is_loopback());
+        self.of_named(url).filter(|_| !is_loopback)
     }
+
+    /// The same for proxies that were named for this very connection: also for loopback, which is
+    /// then the proxy's.
+    pub fn of_named(&self, url: &PeerUrl) -> Option<&Proxy> {
+        let Address::Tcp { host, port } = &url.address else { return None };
+        let proxy = if url.tls { self.https.as_ref() } else { self.http.as_ref() }?;
+        let (ip, host, port) = (ip(host), host.trim().to_lowercase(), port.to_string());
+        (!self.exempt.iter().any(|exempt| exempt.covers(&host, ip, &port))).then_some(proxy)
+    }
+}
+
+fn ip(host: &str) -> Option<IpAddr> {
+    host.parse().ok().map(|ip: IpAddr| ip.to_canonical())
 }
 
 impl Exempt {

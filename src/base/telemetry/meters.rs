@@ -4,6 +4,7 @@
 //! `/metrics` shows it. Counting is a few additions without a lock, and sets of labels are looked
 //! up when a connection or a method comes into being, not when it is used.
 
+mod connected;
 mod operations;
 mod peers;
 mod reads;
@@ -18,6 +19,7 @@ use prometheus_client::{
 
 pub use self::peers::Peer;
 use self::{
+    connected::Connected,
     operations::Operations,
     peers::{Peers, Snapshots},
     reads::Reads,
@@ -43,6 +45,7 @@ pub struct Meters {
     pub peers: Peers,
     pub snapshots: Snapshots,
     pub timing: Timing,
+    pub connected: Connected,
 }
 
 impl Meters {
@@ -59,6 +62,7 @@ impl Meters {
             peers,
             snapshots,
             timing,
+            connected,
         } = self;
         disk.register(registry);
         keys.register(registry);
@@ -71,6 +75,7 @@ impl Meters {
         peers.register(registry);
         snapshots.register(registry);
         timing.register(registry);
+        connected.register(registry);
     }
 }
 

@@ -2,10 +2,17 @@
 
 use std::sync::Arc;
 
-use rustls::{ClientConfig, client::danger::ServerCertVerifier, sign::SingleCertAndKey};
+use rustls::{
+    ClientConfig,
+    client::danger::ServerCertVerifier,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
 
 use super::{
-    Allowed, Error, Pair, Trust, anybody, chain::Authorities, provider, read, verifier::Verifier,
+    Allowed, Error, Pair, Trust, anybody,
+    chain::{Authorities, Certificate},
+    provider, read,
+    verifier::Verifier,
 };
 
 /// How to connect to a server, by the flags that say so.
@@ -33,31 +40,38 @@ impl Dialling {
     /// Names the flag and the file that cannot be used.
     pub fn config(&self) -> Result<Arc<ClientConfig>, Error> {
         let flags = self.flags;
-        let provider = provider();
         let certificates = match &self.trust {
             Trust::File(path) => Some(read::authorities(flags.trusted_ca, path)?),
             Trust::System => Some(read::system_authorities(flags.trusted_ca)?),
             Trust::Anybody => None,
         };
-        let verifier: Arc<dyn ServerCertVerifier> = match certificates {
-            Some(certificates) => {
-                let authorities = Authorities { certificates, revoked: Vec::new() };
-                Arc::new(Verifier::new(authorities, Allowed::All, &provider))
-            }
-            None => Arc::new(anybody::Accept::new(&provider)),
-        };
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier);
-        let mut config = match &self.shown {
-            None => builder.with_no_client_auth(),
-            Some(pair) => {
-                let shown = read::pair(flags.cert, flags.key, pair, &provider)?;
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)))
-            }
-        };
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Arc::new(config))
+        let read = |pair| read::pair(flags.cert, flags.key, pair, &provider());
+        config(certificates, self.shown.as_ref().map(read).transpose()?, b"h2")
     }
+}
+
+/// Without authorities, any server is accepted.
+pub(super) fn config(
+    authorities: Option<Vec<Certificate>>,
+    shown: Option<CertifiedKey>,
+    protocol: &[u8],
+) -> Result<Arc<ClientConfig>, Error> {
+    let provider = provider();
+    let verifier: Arc<dyn ServerCertVerifier> = match authorities {
+        Some(certificates) => {
+            let authorities = Authorities { certificates, revoked: Vec::new() };
+            Arc::new(Verifier::new(authorities, Allowed::All, &provider))
+        }
+        None => Arc::new(anybody::Accept::new(&provider)),
+    };
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match shown {
+        None => builder.with_no_client_auth(),
+        Some(shown) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown))),
+    };
+    config.alpn_protocols = vec![protocol.to_vec()];
+    Ok(Arc::new(config))
 }

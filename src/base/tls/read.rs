@@ -41,7 +41,26 @@ pub(super) fn pair(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, Error> {
     let chain = certificates(cert_flag, &pair.cert)?;
-    let key = key(key_flag, &pair.key)?;
+    certified((cert_flag, key_flag), pair, (chain, key(key_flag, &pair.key)?), provider)
+}
+
+/// The same from what the two files hold.
+pub(super) fn pair_in(
+    (cert_flag, key_flag): (&'static str, &'static str),
+    pair: &Pair,
+    (cert, key): (&[u8], &[u8]),
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, Error> {
+    let chain = certificates_in(cert_flag, &pair.cert, cert)?;
+    certified((cert_flag, key_flag), pair, (chain, key_of(key_flag, &pair.key, key)?), provider)
+}
+
+fn certified(
+    (cert_flag, key_flag): (&'static str, &'static str),
+    pair: &Pair,
+    (chain, key): (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>),
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, Error> {
     let unfit = || content(key_flag, &pair.key, NO_SUCH_KEY.to_owned());
     let key = provider.key_provider.load_private_key(key).map_err(|_| unfit())?;
     let malformed = |at: usize| content(cert_flag, &pair.cert, malformed(at + 1));
@@ -61,10 +80,18 @@ const NO_SUCH_KEY: &str = "its private key cannot be used: it must be RSA of 204
 
 /// The authorities whose signatures are trusted.
 pub(super) fn authorities(flag: &'static str, path: &Path) -> Result<Vec<Certificate>, Error> {
+    authorities_in(flag, path, &bytes(flag, path)?)
+}
+
+pub(super) fn authorities_in(
+    flag: &'static str,
+    path: &Path,
+    bytes: &[u8],
+) -> Result<Vec<Certificate>, Error> {
     let read = |(at, certificate): (usize, CertificateDer<'_>)| {
         Certificate::read(&certificate).ok_or_else(|| content(flag, path, malformed(at + 1)))
     };
-    certificates(flag, path)?.into_iter().enumerate().map(read).collect()
+    certificates_in(flag, path, bytes)?.into_iter().enumerate().map(read).collect()
 }
 
 pub(super) fn system_authorities(flag: &'static str) -> Result<Vec<Certificate>, Error> {
@@ -93,12 +120,19 @@ pub(super) fn revoked(flag: &'static str, path: &Path) -> Result<Vec<List>, Erro
 }
 
 fn certificates(flag: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let bytes = bytes(flag, path)?;
-    let certificates = sections(flag, path, &bytes, "certificate")?;
+    certificates_in(flag, path, &bytes(flag, path)?)
+}
+
+fn certificates_in(
+    flag: &'static str,
+    path: &Path,
+    bytes: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let certificates = sections(flag, path, bytes, "certificate")?;
     if !certificates.is_empty() {
         return Ok(certificates);
     }
-    let what = match key_in(&bytes) {
+    let what = match key_in(bytes) {
         Some(_) => "holds no certificate, but a private key: the files may have been switched",
         None => "holds no certificate",
     };
@@ -106,15 +140,18 @@ fn certificates(flag: &'static str, path: &Path) -> Result<Vec<CertificateDer<'s
 }
 
 pub(super) fn key(flag: &'static str, path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let bytes = bytes(flag, path)?;
-    PrivateKeyDer::from_pem_slice(&apart(&bytes)).map_err(|error| {
-        let what = match key_in(&bytes) {
+    key_of(flag, path, &bytes(flag, path)?)
+}
+
+fn key_of(flag: &'static str, path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
+    PrivateKeyDer::from_pem_slice(&apart(bytes)).map_err(|error| {
+        let what = match key_in(bytes) {
             Some(Kept::Encrypted) => {
                 "holds an encrypted private key; `openssl pkey` writes it without its passphrase"
                     .to_owned()
             }
             Some(Kept::Open) => format!("its private key {}", broken(&error)),
-            None if contains(&bytes, "-----BEGIN CERTIFICATE-----") => {
+            None if contains(bytes, "-----BEGIN CERTIFICATE-----") => {
                 "holds no private key, but a certificate: the files may have been switched"
                     .to_owned()
             }

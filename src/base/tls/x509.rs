@@ -35,6 +35,16 @@ pub fn subject_name(certificate: &[u8]) -> Option<String> {
     Some(name.as_str().ok()?.to_owned())
 }
 
+/// When a certificate expires, in seconds since 1970.
+pub fn end(certificate: &[u8]) -> Option<i64> {
+    Some(X509Certificate::from_der(certificate).ok()?.1.validity().not_after.timestamp())
+}
+
+/// The same for each certificate in a PEM file.
+pub fn ends(pem: &[u8]) -> impl Iterator<Item = i64> {
+    Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|section| end(&section.contents))
+}
+
 /// How other certificates refer to the key of this one, if it says so.
 pub fn key_identifier(certificate: &[u8]) -> Option<Vec<u8>> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;

@@ -16,6 +16,9 @@ impl Format {
     /// What every release knows.
     pub const FIRST: Format = Format(2);
 
+    /// That of the commands about connected clusters.
+    pub const CONNECTS: Format = Format(3);
+
     /// What this release knows.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

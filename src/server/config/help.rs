@@ -21,6 +21,9 @@ Usage:
   orrery certs --out DIR --host NAME...
     Create an authority and certificates for members and clients.
 
+  orrery cluster connect | list | show | cutover | rollback | delete
+    Watch over a running etcd, keep a standby of it, move it here while it runs, and back.
+
   orrery region list | configure | failover | set-priorities | offline | online | add | remove
     Choose the region of the leader, and what happens when that region is lost.
 

@@ -8,6 +8,7 @@ use prost::Message;
 use super::{Error, LeftBehind, names, replay};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
+    auth,
     cluster::{Row, table},
     lease::{self, Lease},
     mvcc::{
@@ -15,10 +16,7 @@ use crate::{
         transfer::{self, Stored, parse_etcd_key},
     },
     state_machine::StateMachine,
-    storage::{
-        Batch, Storage,
-        tables::{MetaKey, Table},
-    },
+    storage::{Batch, Storage, tables::Table},
 };
 use base::{
     bbolt::Database,
@@ -117,7 +115,9 @@ fn load(
     transfer::put_head(&mut batch, head, is_compacted);
     let leases = leases(database, &mut batch)?;
     alarms(database, &mut batch)?;
-    auth(database, &mut batch)?;
+    if let Some(state) = auth_state(database)? {
+        state.put(&mut batch);
+    }
     same_rows(database, &mut batch, names::AUTH_USERS, Table::Users)?;
     same_rows(database, &mut batch, names::AUTH_ROLES, Table::Roles)?;
     batch.write()?;
@@ -214,16 +214,15 @@ fn alarms(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn auth(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
+/// `None` if the file says nothing of it.
+pub(super) fn auth_state(database: &Database) -> Result<Option<auth::table::State>, Error> {
     let rows = database.small_bucket(names::AUTH)?;
-    let Some(revision) = rows.get(names::AUTH_REVISION.as_bytes()) else { return Ok(()) };
-    if revision.len() != 8 {
-        return Err(row(names::AUTH, format!("{} is not a number", names::AUTH_REVISION)));
-    }
+    let Some(revision) = rows.get(names::AUTH_REVISION.as_bytes()) else { return Ok(None) };
+    let revision = revision.as_slice().try_into().map(u64::from_be_bytes);
+    let revision = revision
+        .map_err(|_| row(names::AUTH, format!("{} is not a number", names::AUTH_REVISION)))?;
     let enabled = rows.get(names::AUTH_ENABLED.as_bytes()).is_some_and(|row| row == &[1]);
-    let value = [&[u8::from(enabled)], revision.as_slice()].concat();
-    batch.put(Table::Meta, &MetaKey::Auth.key(), value);
-    Ok(())
+    Ok(Some(auth::table::State { enabled, revision }))
 }
 
 /// Copies a bucket that has the same rows as a table.

@@ -24,7 +24,9 @@ use crate::{
         validate, who,
     },
     mvcc,
-    node::{Credentials, Error, Fresh, Freshness, Reader, Who, requests::spans, space::cost},
+    node::{
+        Credentials, Error, Fresh, Freshness, Passage, Reader, Who, requests::spans, space::cost,
+    },
     settings::Settings,
     state_machine::View,
 };
@@ -44,6 +46,7 @@ pub(crate) use read_only::is_read_only;
 pub(crate) struct Kv {
     pub(crate) proposals: Proposals,
     pub(crate) reader: Reader,
+    pub(crate) passage: Passage,
     pub(crate) credentials: Credentials,
     pub(crate) admission: Admission,
     pub(crate) header: Header,
@@ -169,6 +172,10 @@ impl Kv {
         })
     }
 
+    async fn view(&self, asked: &Asked) -> Result<Fresh, Error> {
+        self.passage.freshen(asked.view(&self.reader).await?, asked.freshness).await
+    }
+
     /// Reads what a range needs from a view.
     async fn read<T: Send + 'static>(
         &self,
@@ -191,7 +198,7 @@ impl Kv {
         asked: &Asked,
         read: fn(View, &RangeRequest) -> Result<T, mvcc::Error>,
     ) -> Result<(T, Facts), Status> {
-        let Fresh { view, staleness } = asked.view(&self.reader).await?;
+        let Fresh { view, staleness } = self.view(asked).await?;
         let facts = Facts { revision: view.keys().revision(), staleness };
         self.credentials.check(who, &view, |judge| judge.range(&range)).await?;
         let turn = parts::turn(parts::needs_all(&range)).await;
@@ -232,7 +239,7 @@ impl Kv {
         txn: TxnRequest,
         asked: &Asked,
     ) -> Result<(Read<TxnResponse>, Facts), Status> {
-        let Fresh { view, staleness } = asked.view(&self.reader).await?;
+        let Fresh { view, staleness } = self.view(asked).await?;
         let facts = Facts { revision: view.keys().revision(), staleness };
         self.credentials.check(who, &view, |judge| judge.txn(&txn)).await?;
         let needs_all = read_only::ranges(&txn).any(parts::needs_all);

@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use crate::{
     auth::Access,
     grpc::{header::Header, metrics::Proposals, validate, who},
-    node::{Credentials, Error, Freshness, Leases, Reader, Who, space::cost},
+    node::{Credentials, Error, Freshness, Passage, Reader, Who, space::cost},
     state_machine::Judge,
 };
 use base::{
@@ -27,7 +27,7 @@ const RENEWALS_IN_FLIGHT: usize = 16;
 #[derive(Clone)]
 pub(crate) struct Lease {
     pub(crate) proposals: Proposals,
-    pub(crate) leases: Leases,
+    pub(crate) passage: Passage,
     pub(crate) reader: Reader,
     pub(crate) credentials: Credentials,
     pub(crate) header: Header,
@@ -88,7 +88,7 @@ impl lease_server::Lease for Lease {
         let LeaseTimeToLiveRequest { id, keys: with_keys } = ask;
         let (left, keys) = match LeaseId::from_wire(id) {
             Some(id) => {
-                let left = self.leases.time_to_live(id).await?;
+                let left = self.passage.time_to_live(id).await?;
                 (left, if with_keys { self.keys(&who, id).await? } else { Vec::new() })
             }
             None => (None, Vec::new()),
@@ -111,7 +111,7 @@ impl lease_server::Lease for Lease {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let who = who::of(&request);
-        let (view, ids) = self.leases.list().await?;
+        let (view, ids) = self.passage.leases().await?;
         let may = |judge: Judge<'_>| {
             judge.user()?;
             ids.iter().try_for_each(|id| judge.lease_keys(id.get(), Access::Read))
@@ -156,7 +156,7 @@ impl Lease {
         let header = self.header.now().await?;
         self.may_renew(who, id).await?;
         let ttl = match LeaseId::from_wire(id) {
-            Some(id) => self.leases.keep_alive(id).await?,
+            Some(id) => self.passage.keep_alive(id).await?,
             None => None,
         };
         Ok(LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) })

@@ -12,7 +12,7 @@ use crate::{
         aside::aside, downgrade::downgrade, header::Header, metrics::Proposals, saved, version, who,
     },
     node::{
-        self, Credentials, Downgrades, Error, Freshness, Membership, Reader, Saver, Space,
+        self, Credentials, Downgrades, Error, Freshness, Membership, Node, Reader, Saver, Space,
         Standing, StatusHandle,
     },
 };
@@ -28,15 +28,31 @@ use base::{
 };
 
 pub(crate) struct Maintenance {
-    pub(crate) status: StatusHandle,
-    pub(crate) reader: Reader,
-    pub(crate) membership: Membership,
-    pub(crate) downgrades: Downgrades,
-    pub(crate) proposals: Proposals,
-    pub(crate) space: Space,
-    pub(crate) saver: Saver,
-    pub(crate) credentials: Credentials,
-    pub(crate) header: Header,
+    status: StatusHandle,
+    reader: Reader,
+    membership: Membership,
+    downgrades: Downgrades,
+    proposals: Proposals,
+    space: Space,
+    saver: Saver,
+    credentials: Credentials,
+    header: Header,
+}
+
+impl Maintenance {
+    pub(crate) fn new(node: &Node, proposals: Proposals, header: Header) -> Maintenance {
+        Maintenance {
+            status: node.status.clone(),
+            reader: node.reader.clone(),
+            membership: node.membership.clone(),
+            downgrades: node.downgrades.clone(),
+            proposals,
+            space: node.space.clone(),
+            saver: node.saver.clone(),
+            credentials: node.credentials.clone(),
+            header,
+        }
+    }
 }
 
 #[async_trait]

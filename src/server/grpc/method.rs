@@ -97,6 +97,7 @@ const AUTH: &str = "etcdserverpb.Auth";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 const REGIONS: &str = "orrery.Regions";
+const CLUSTERS: &str = "orrery.Clusters";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 pub(crate) const ALL: &[Method] = &[
@@ -162,6 +163,11 @@ pub(crate) const ALL: &[Method] = &[
         learner: Learner::Serves,
         ..method(REGIONS, "ForceRecover", Kind::Unary, Access::Judged)
     },
+    method(CLUSTERS, "Add", Kind::Unary, CURRENT_ROOT),
+    method(CLUSTERS, "List", Kind::Unary, CURRENT_ROOT),
+    method(CLUSTERS, "Cutover", Kind::Unary, CURRENT_ROOT),
+    method(CLUSTERS, "Rollback", Kind::Unary, CURRENT_ROOT),
+    method(CLUSTERS, "Delete", Kind::Unary, CURRENT_ROOT),
     Method { learner: Learner::Serves, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },
     Method {
         learner: Learner::Serves,
@@ -204,7 +210,8 @@ mod tests {
         let by_itself = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
         assert_eq!(of(ROOT), by_itself);
         let by_quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
-        assert_eq!(of(CURRENT_ROOT), by_quorum);
+        let of_clusters = ["Add", "List", "Cutover", "Rollback", "Delete"];
+        assert_eq!(of(CURRENT_ROOT), [by_quorum, of_clusters].concat());
         let of_keys = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
         let of_leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
         let of_auth = [

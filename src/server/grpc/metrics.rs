@@ -12,7 +12,8 @@ use tonic::Code;
 
 use crate::{
     grpc::method,
-    node::{Caller, Error, Node, Operation, Proposer, Space},
+    node::{Caller, Error, Node, Operation, Passage, Space},
+    source,
 };
 use base::telemetry::Histogram;
 pub(crate) use clients::Clients;
@@ -179,18 +180,18 @@ fn family(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Cou
     family
 }
 
-/// A [`Proposer`] that counts.
+/// A [`Passage`] that counts.
 #[derive(Clone)]
 pub(crate) struct Proposals {
-    proposer: Proposer,
+    passage: Passage,
     space: Space,
     metrics: Metrics,
 }
 
 impl Proposals {
     pub(crate) fn new(node: &Node, metrics: Metrics) -> Proposals {
-        let (proposer, space) = (node.proposer.clone(), node.space.clone());
-        Proposals { proposer, space, metrics }
+        let (passage, space) = (node.passage.clone(), node.space.clone());
+        Proposals { passage, space, metrics }
     }
 
     /// Refuses what costs more than is left of the quota, before it is checked any further.
@@ -209,10 +210,10 @@ impl Proposals {
         operation: O,
     ) -> Result<O::Reply, Error> {
         let _pending = Pending::start(&self.metrics.proposals_pending);
-        let outcome = self.proposer.propose(caller, operation).await;
+        let outcome = self.passage.propose(caller, operation).await;
         match &outcome {
             // A rejection is an answer.
-            Ok(_) | Err(Error::Rejected(_)) => {}
+            Ok(_) | Err(Error::Rejected(_) | Error::Source(source::Error::Refused { .. })) => {}
             Err(_) => {
                 self.metrics.proposals_failed.inc();
             }

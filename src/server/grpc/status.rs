@@ -4,6 +4,7 @@
 //! by its code, so a failure that may have been applied must never look like one that was not.
 
 mod auth;
+mod connect;
 mod region;
 
 use std::time::Duration;
@@ -16,6 +17,7 @@ use crate::{
     mvcc, node,
     state_machine::Rejection,
 };
+use base::types::Revision;
 
 impl From<node::Error> for Status {
     fn from(error: node::Error) -> Status {
@@ -46,13 +48,7 @@ impl From<node::Error> for Status {
             Error::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
             Error::RequestTooLarge => REQUEST_TOO_LARGE,
             Error::TooStale(age) => return too_stale(age),
-            Error::SessionNotAvailable { asked, newest } => {
-                let text = format!(
-                    "etcdserver: read session not available: revision {asked} was asked for, and \
-                     this member is at {newest}"
-                );
-                return Status::new(Code::Unavailable, text);
-            }
+            Error::SessionNotAvailable { asked, newest } => return no_session(asked, newest),
             Error::Stopped => STOPPED,
             Error::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
             Error::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
@@ -82,6 +78,8 @@ impl From<node::Error> for Status {
             Error::NotRecovered(why) => {
                 return Status::new(Code::FailedPrecondition, why.to_string());
             }
+            Error::Refused(why) => return Status::new(Code::FailedPrecondition, why),
+            Error::Source(error) => return made(connect::of_source(error)),
         };
         Status::new(code, text)
     }
@@ -108,6 +106,18 @@ fn too_stale(age: Option<Duration>) -> Status {
     Status::new(Code::Unavailable, format!("etcdserver: bounded read not available: {why}"))
 }
 
+fn made((code, text): (Code, String)) -> Status {
+    Status::new(code, text)
+}
+
+fn no_session(asked: Revision, newest: Revision) -> Status {
+    let text = format!(
+        "etcdserver: read session not available: revision {asked} was asked for, and this member \
+         is at {newest}"
+    );
+    Status::new(Code::Unavailable, text)
+}
+
 fn of_rejection(rejection: &Rejection) -> Status {
     let (code, text) = match rejection {
         Rejection::KeyNotFound => KEY_NOT_FOUND,
@@ -123,6 +133,7 @@ fn of_rejection(rejection: &Rejection) -> Status {
         Rejection::Region(rejection) => {
             return Status::new(region::code(rejection), rejection.to_string());
         }
+        Rejection::Connection(rejection) => return made(connect::of_rejection(rejection)),
         Rejection::Malformed(what) => {
             tracing::error!(what, "a command that makes no sense came through the checks");
             (Code::Internal, "etcdserver: malformed command")

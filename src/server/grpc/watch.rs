@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::{
     grpc::{consistency::Levels, header::Header, status, who},
-    node::{self, Credentials, Node, Reader, WatchHub, WatchSession, Who},
+    node::{self, Credentials, Node, Passage, Reader, WatchHub, WatchSession, Who},
 };
 use base::{
     proto::etcdserverpb::{
@@ -47,6 +47,7 @@ const PROGRESS_SPREAD: u32 = 16;
 pub(crate) struct Watch {
     hub: WatchHub,
     reader: Reader,
+    passage: Passage,
     header: Header,
     levels: Levels,
     credentials: Credentials,
@@ -62,6 +63,7 @@ pub(crate) fn service(node: &Node, (header, levels): (&Header, &Levels)) -> Watc
     let watch = Watch {
         hub: node.watch.clone(),
         reader: node.reader.clone(),
+        passage: node.passage.clone(),
         header: header.clone(),
         levels: levels.clone(),
         credentials: node.credentials.clone(),
@@ -80,6 +82,7 @@ impl watch_server::Watch for Watch {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
+        self.passage.check_readable()?;
         // Watching from now on begins with a state as fresh as the client asks for.
         self.levels.of_stream(&request).await?.reach(&self.reader).await?;
         let session = self.hub.open(self.response_bytes_max);

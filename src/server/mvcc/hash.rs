@@ -32,6 +32,24 @@ pub(super) fn hash_before(
     hash_at(snapshot, floor, at, deletes)
 }
 
+/// The hash of a store with the same history and another floor; `None` unless this one has all that
+/// the other has up to the revision.
+pub(super) fn hash_as_if(
+    snapshot: &Snapshot,
+    head: Head,
+    floor: Option<Revision>,
+    revision: i64,
+) -> Result<Option<u32>, Error> {
+    // Nothing is below a floor of 0.
+    let has_all = head.floor.filter(|ours| *ours > Revision::BEFORE_ALL) <= floor;
+    match head.readable(revision) {
+        Ok(at) if has_all && floor <= Some(at) => {
+            Ok(Some(hash_at(snapshot, floor, at, false)?.hash))
+        }
+        Ok(_) | Err(_) => Ok(None),
+    }
+}
+
 /// The same at an existing revision. `deletes`: whether keys were deleted at it, if etcd counts
 /// them as current.
 fn hash_at(

@@ -100,6 +100,10 @@ pub(super) fn history(
     cursor.seek(&tables::revision_key(SubRevision { main: from, sub: 0 }))?;
     while let Some((key, row)) = cursor.row() {
         let at = parse_key(key)?;
+        // Later rows are of a copy that is not finished.
+        if at.main > head.revision {
+            break;
+        }
         if at.main > newest && bytes >= max_bytes {
             return Ok((changes, at.main));
         }

@@ -29,19 +29,21 @@ pub struct Kept<'a> {
     cursor: Cursor<'a>,
     /// Up to here, compacted versions may still be stored.
     unsure_up_to: Option<Revision>,
+    /// Later rows are of a copy that is not finished.
+    newest: Revision,
     is_first: bool,
 }
 
 impl<'a> Kept<'a> {
     pub fn of(rows: &'a Snapshot) -> Result<Kept<'a>, Error> {
-        let floor = Head::read(rows)?.floor;
+        let Head { revision: newest, floor } = Head::read(rows)?;
         let unsure_up_to = match floor {
             Some(floor) if !compaction::is_done(rows, floor)? => Some(floor),
             Some(_) | None => None,
         };
         let mut cursor = rows.cursor_over_all(Table::Revisions);
         cursor.seek(&[])?;
-        Ok(Kept { rows, cursor, unsure_up_to, is_first: true })
+        Ok(Kept { rows, cursor, unsure_up_to, newest, is_first: true })
     }
 
     pub fn step(&mut self) -> Result<Option<Stored<'_>>, Error> {
@@ -60,7 +62,7 @@ impl<'a> Kept<'a> {
         let Some((key, row)) = self.cursor.row() else { return Ok(None) };
         let at = history::parse_key(key)?;
         let (tombstone, message) = history::split(row)?;
-        Ok(Some(Stored { at, tombstone, message }))
+        Ok((at.main <= self.newest).then_some(Stored { at, tombstone, message }))
     }
 
     /// Whether a version at or below the floor is what a read there finds, or a deletion that a
@@ -84,8 +86,14 @@ pub fn put(
     batch: &mut Batch<'_>,
     stored: Stored<'_>,
 ) -> Result<(Bytes, Option<LeaseId>), prost::DecodeError> {
+    let kv = KeyValue::decode(Bytes::copy_from_slice(stored.message))?;
+    put_decoded(batch, stored, &kv);
+    Ok((kv.key, LeaseId::from_wire(kv.lease)))
+}
+
+/// The same where the message has been decoded already.
+pub fn put_decoded(batch: &mut Batch<'_>, stored: Stored<'_>, kv: &KeyValue) {
     let Stored { at, tombstone, message } = stored;
-    let kv = KeyValue::decode(Bytes::copy_from_slice(message))?;
     let lease = LeaseId::from_wire(kv.lease);
     let version = match tombstone {
         true => VersionRow::Tombstone { sub: at.sub },
@@ -101,7 +109,29 @@ pub fn put(
     batch.put(Table::Versions, &version_key, version.encode());
     let row = history::encoded(tombstone, message);
     batch.put(Table::Revisions, &tables::revision_key(at), row);
-    Ok((kv.key, lease))
+}
+
+/// Removes the first versions from a revision on, `most` of them, and returns them without values.
+pub fn remove_from(
+    batch: &mut Batch<'_>,
+    from: Revision,
+    most: usize,
+) -> Result<Vec<(Revision, KeyValue)>, Error> {
+    let mut found = Vec::new();
+    let mut cursor = batch.cursor(Table::Revisions);
+    cursor.seek(&tables::revision_key(SubRevision { main: from, sub: 0 }))?;
+    while let Some((key, row)) = cursor.row().filter(|_| found.len() < most) {
+        let kv = history::decode(Bytes::copy_from_slice(row))?.kv;
+        let kv = KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv };
+        found.push((history::parse_key(key)?, kv));
+        cursor.step()?;
+    }
+    drop(cursor);
+    for (at, kv) in &found {
+        batch.delete(Table::Revisions, &tables::revision_key(*at));
+        batch.delete(Table::Versions, &tables::version_key(&tables::escaped(&kv.key), at.main));
+    }
+    Ok(found.into_iter().map(|(at, kv)| (at.main, kv)).collect())
 }
 
 /// Records the newest revision and the floor of a store that has been filled. `is_compacted`: no

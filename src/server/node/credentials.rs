@@ -297,6 +297,17 @@ impl Credentials {
         Ok(may(view.judge(&rules, caller.asker()))?)
     }
 
+    /// Whether a caller may have a command carried out elsewhere, by the rules of a view.
+    pub(crate) fn check_command(
+        &self,
+        caller: &Caller,
+        view: &View,
+        operation: &Operation,
+    ) -> Result<(), Error> {
+        let rules = self.parts().in_force.of(view)?.filter(|rules| rules.state().enabled);
+        Ok(rules.map_or(Ok(()), |rules| view.judge(&rules, caller.asker()).command(operation))?)
+    }
+
     /// Whether authentication is enabled, as this member has it.
     ///
     /// # Errors

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::{mvcc, node::orders::survivors::NotRecovered, state_machine::Rejection, storage};
+use crate::{
+    mvcc, node::orders::survivors::NotRecovered, source, state_machine::Rejection, storage,
+};
 use base::types::Revision;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,6 +77,12 @@ pub enum Error {
     Save(String),
     #[error("{0}")]
     NotRecovered(#[from] NotRecovered),
+    /// Of a request that a standby has passed on.
+    #[error("the source: {0}")]
+    Source(#[from] source::Error),
+    /// An order about a connected cluster, in the leader's words.
+    #[error("{0}")]
+    Refused(String),
 }
 
 impl From<Rejection> for Error {

@@ -4,6 +4,7 @@
 use super::{
     Failure, Rejection, Reply, alarms,
     command::{State, carry_out},
+    connections,
     permission::{self, Judge},
 };
 use crate::{
@@ -20,6 +21,7 @@ pub(super) struct Effects {
     pub(super) leases: Vec<lease::Change>,
     pub(super) members_changed: bool,
     pub(super) alarms_changed: bool,
+    pub(super) connections_changed: bool,
     pub(super) auth: Vec<auth::Change>,
 }
 
@@ -31,6 +33,7 @@ impl Effects {
             leases: Vec::new(),
             members_changed: false,
             alarms_changed: false,
+            connections_changed: false,
             auth: Vec::new(),
         }
     }
@@ -38,6 +41,10 @@ impl Effects {
     /// What members agree on has changed.
     pub(super) fn of_members() -> Effects {
         Effects { members_changed: true, ..Effects::done() }
+    }
+
+    pub(super) fn of_connections() -> Effects {
+        Effects { connections_changed: true, ..Effects::done() }
     }
 }
 
@@ -55,6 +62,7 @@ pub(super) fn apply(
 
 fn admit(state: State<'_, '_>, command: Command) -> Result<Effects, Failure> {
     if let Some(operation) = &command.operation {
+        connections::check(state.standby, operation)?;
         alarms::check(state.alarms, operation)?;
     }
     judge(state.batch, state.rules, &command)?;

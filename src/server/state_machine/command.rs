@@ -12,7 +12,10 @@ use crate::{
     storage::Batch,
 };
 use base::{
-    proto::command::{Command, command::Operation},
+    proto::{
+        command::{Command, command::Operation},
+        connect::Standby,
+    },
     types::{Format, RequestKind},
 };
 
@@ -37,6 +40,7 @@ pub(super) struct State<'a, 'b> {
     pub(super) head: &'a mut Head,
     pub(super) alarms: &'a mut Alarms,
     pub(super) rules: &'a mut Arc<Rules>,
+    pub(super) standby: &'a mut Standby,
     /// Index of the entry that holds the command.
     pub(super) index: u64,
 }
@@ -85,6 +89,10 @@ pub(super) enum Right {
 }
 
 impl About {
+    /// About connected clusters. They hold secrets and keys, so witnesses pass over them.
+    pub(super) const CONNECTIONS: About =
+        About { reach: Reach::Keys, format: Format::CONNECTS, ..About::cluster(None) };
+
     fn of<C: Replicated>(command: &C) -> About {
         About { format: command.format(), ..C::ABOUT }
     }

@@ -44,7 +44,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Checks the caller's permission, before anything else that could refuse a command.
-    pub(super) fn command(&self, operation: &Operation) -> Result<(), Denied> {
+    pub fn command(&self, operation: &Operation) -> Result<(), Denied> {
         match (about(operation).right, operation) {
             (Right::ToKeys, Operation::Put(request)) => self.put(request),
             (Right::ToKeys, Operation::DeleteRange(request)) => self.delete_range(request),

@@ -4,6 +4,7 @@
 mod auth;
 mod recovery;
 mod regions;
+mod standby;
 
 use bytes::Bytes;
 

@@ -56,7 +56,7 @@ impl Replicated for TimingSet {
 
 /// A member that was added meanwhile may be of a release that would ignore newer commands.
 impl Replicated for FormatSet {
-    const ABOUT: About = About { format: Format(3), ..About::cluster(None) };
+    const ABOUT: About = About { format: Format::CONNECTS, ..About::cluster(None) };
 
     fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
         let (members, to) = (Members::read(batch)?, Format::from_wire(self.to));

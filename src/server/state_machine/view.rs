@@ -7,12 +7,16 @@ use crate::{
     alarm::Alarms,
     auth::{self, Asker, Rules},
     cluster::Members,
+    connection,
     lease::{self, Lease},
     mvcc,
     storage::{self, Snapshot},
 };
 use base::{
-    proto::authpb::{Role, User},
+    proto::{
+        authpb::{Role, User},
+        connect::Standby,
+    },
     region::Account,
     types::LeaseId,
 };
@@ -52,6 +56,11 @@ impl View {
     /// The account of regions, if there is one.
     pub fn account(&self) -> Result<Option<Account>, storage::Error> {
         account::read(self.keys.snapshot())
+    }
+
+    /// What this cluster is to the source whose data it holds.
+    pub fn standby(&self) -> Result<Standby, storage::Error> {
+        connection::standby(self.keys.snapshot())
     }
 
     pub fn alarms(&self) -> Result<Alarms, storage::Error> {

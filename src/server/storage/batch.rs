@@ -19,6 +19,7 @@ pub struct Batch<'a> {
     snapshot: &'a Snapshot,
     changes: Overlay,
     key_changes: Vec<KeyChange>,
+    uncounted_up_to: Option<Revision>,
     /// What `changes` does to the versions of keys, in order.
     version_changes: Vec<(Fingerprint, Change)>,
     searches: RefCell<Searches<'a>>,
@@ -44,7 +45,8 @@ struct Search {
 impl<'a> Batch<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Batch<'a> {
         let (changes, key_changes, version_changes) = (Overlay::new(), Vec::new(), Vec::new());
-        Batch { snapshot, changes, key_changes, version_changes, searches: RefCell::default() }
+        let (uncounted_up_to, searches) = Default::default();
+        Batch { snapshot, changes, key_changes, uncounted_up_to, version_changes, searches }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: impl Into<Bytes>) {
@@ -91,6 +93,11 @@ impl<'a> Batch<'a> {
         self.key_changes.push(change);
     }
 
+    /// Tells the [`Census`] that keys up to a revision were created and deleted without a record.
+    pub fn forget_counts(&mut self, up_to: Revision) {
+        self.uncounted_up_to = Some(up_to);
+    }
+
     /// Records the newest entry that is applied once this batch is written.
     pub fn put_applied(&mut self, id: LogId) {
         self.put(Table::Meta, &MetaKey::Applied.key(), tables::encode_log_id(id).to_vec());
@@ -109,6 +116,9 @@ impl<'a> Batch<'a> {
         let scope = self.snapshot.scope();
         let rows = self.changes.iter().filter(|(key, _)| scope.has(key));
         let generation = self.snapshot.generation();
+        if let Some(revision) = self.uncounted_up_to {
+            generation.census.forget(revision);
+        }
         generation.census.note(self.key_changes);
         for (key, change) in self.version_changes {
             generation.newest.note(key, change);

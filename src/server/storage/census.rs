@@ -88,6 +88,11 @@ impl Census {
         }
     }
 
+    /// Keys have come and gone unnoted up to a revision. Must be called before that can be read.
+    pub(super) fn forget(&self, up_to: Revision) {
+        *self.lock() = Known { oldest: Some(up_to), ..Known::default() };
+    }
+
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.0.lock().expect("no code panics while it holds this lock")
     }

@@ -16,7 +16,8 @@ pub enum Scope {
 }
 
 /// The rows of [`Table::Meta`] that concern clients' data.
-const OF_CLIENTS: [MetaKey; 3] = [MetaKey::Head, MetaKey::Compaction, MetaKey::Auth];
+const OF_CLIENTS: [MetaKey; 4] =
+    [MetaKey::Head, MetaKey::Compaction, MetaKey::Auth, MetaKey::Standby];
 
 impl Scope {
     /// Whether the row with this key in RocksDB belongs to the scope.
@@ -53,7 +54,8 @@ fn is_of_cluster(key: &[u8]) -> bool {
             | Table::Leases
             | Table::LeaseKeys
             | Table::Users
-            | Table::Roles,
+            | Table::Roles
+            | Table::Connections,
             _,
         ))
         | None => false,

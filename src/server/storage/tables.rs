@@ -37,11 +37,13 @@ pub enum Table {
     Alarms = 9,
     /// Key: member id (u64). Value: `orrery.Labels`; no row for a member without labels.
     MemberLabels = 10,
+    /// Key: the name. Value: `orrery.Connection`.
+    Connections = 11,
 }
 
 impl Table {
     /// Every table with its name in messages.
-    pub const ALL: [(Table, &str); 11] = [
+    pub const ALL: [(Table, &str); 12] = [
         (Table::Meta, "meta"),
         (Table::Revisions, "revisions"),
         (Table::Versions, "versions"),
@@ -53,6 +55,7 @@ impl Table {
         (Table::Roles, "roles"),
         (Table::Alarms, "alarms"),
         (Table::MemberLabels, "labels of members"),
+        (Table::Connections, "connections"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -106,6 +109,8 @@ pub enum MetaKey {
     /// The ids that the cluster had before forced recoveries, oldest first, a u64 each; no row if
     /// there was none.
     FormerClusters = 16,
+    /// An `orrery.Standby`, once this cluster has been one.
+    Standby = 17,
 }
 
 impl MetaKey {
@@ -404,90 +409,4 @@ fn varint(row: &mut &[u8]) -> Option<i64> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn revision() -> impl Strategy<Value = Revision> {
-        (1..=i64::MAX).prop_map(|raw| Revision::from_wire(raw).unwrap())
-    }
-
-    fn lease() -> impl Strategy<Value = LeaseId> {
-        any::<i64>().prop_filter_map("zero is no lease", LeaseId::from_wire)
-    }
-
-    fn user_key() -> impl Strategy<Value = Vec<u8>> {
-        prop::collection::vec(prop_oneof![Just(0), Just(1), Just(0xFF), any::<u8>()], 0..6)
-    }
-
-    #[test]
-    fn tables_stand_in_the_order_of_their_numbers() {
-        assert!(Table::ALL.is_sorted_by_key(|(table, _)| *table as u8));
-        for (table, name) in Table::ALL {
-            assert_eq!(table.name(), name);
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn rows_come_back_as_they_were_written(
-            (main, create_revision) in (revision(), revision()),
-            sub in 0..i64::MAX,
-            version in 1..i64::MAX,
-            lease in prop::option::of(lease()),
-            floor in prop::option::of(revision()),
-            remaining_secs in prop::option::of(1..i64::MAX),
-        ) {
-            let at = SubRevision { main, sub };
-            prop_assert_eq!(parse_revision_key(&revision_key(at)), Some(at));
-            let head = HeadRow { revision: main, floor };
-            prop_assert_eq!(HeadRow::decode(&head.encode()), Some(head));
-            let compaction = CompactionRow { done: main, target: create_revision, next: at };
-            prop_assert_eq!(CompactionRow::decode(&compaction.encode()), Some(compaction));
-            let put = VersionRow::Put { sub, create_revision, version, lease };
-            prop_assert_eq!(VersionRow::decode(&put.encode()), Some(put));
-            let tombstone = VersionRow::Tombstone { sub };
-            prop_assert_eq!(VersionRow::decode(&tombstone.encode()), Some(tombstone));
-            let row = LeaseRow { ttl_secs: version, remaining_secs };
-            prop_assert_eq!(LeaseRow::decode(&row.encode()), Some(row));
-        }
-
-        #[test]
-        fn keys_of_versions_come_back_and_sort_by_key_and_then_newest_first(
-            (one, other) in (user_key(), user_key()),
-            (early, late) in (revision(), revision()),
-        ) {
-            let row = version_key(&escaped(&one), early);
-            let (key, at) = parse_version_key(&row).unwrap();
-            prop_assert_eq!((unescaped(key), at), (Some(one.clone()), early));
-            let expected = one.cmp(&other).then(late.cmp(&early));
-            prop_assert_eq!(row.cmp(&version_key(&escaped(&other), late)), expected);
-            prop_assert!(row < behind(&escaped(&one)));
-            prop_assert_eq!(behind(&escaped(&one)) < escaped(&other), one < other);
-        }
-
-        #[test]
-        fn lease_keys_come_back_and_sort_as_numbers(one in lease(), other in lease()) {
-            let row = lease_key(one);
-            prop_assert_eq!(parse_lease_key(&row), Some((one, &[][..])));
-            prop_assert_eq!(lease_key(one).cmp(&lease_key(other)), one.cmp(&other));
-        }
-
-        #[test]
-        fn log_ids_come_back(term: u64, node: u64, index: u64) {
-            let id = LogId { term, node, index };
-            let row = encode_log_id(id);
-            prop_assert_eq!(decode_log_id(&row), Some((id, &[][..])));
-        }
-
-        #[test]
-        fn garbage_decodes_to_nothing_or_to_a_row_but_never_panics(
-            row in prop::collection::vec(any::<u8>(), 0..40),
-        ) {
-            let _ = (HeadRow::decode(&row), CompactionRow::decode(&row), LeaseRow::decode(&row));
-            let _ = (VersionRow::decode(&row), parse_revision_key(&row), decode_log_id(&row));
-            let _ = (parse_version_key(&row), unescaped(&row), parse_lease_key(&row));
-            let _ = (parse_member_key(&row), parse_alarm_key(&row));
-        }
-    }
-}
+mod tests;

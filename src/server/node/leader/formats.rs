@@ -1,22 +1,20 @@
-//! Putting a newer format of commands in force, once no member is left that would ignore them.
+//! Putting a newer format of commands in force, when something needs it and no member is left that
+//! would ignore it. Until then every member can go back to an older release.
 //!
-//! The leader first asks every member what it knows. If all know more than is in force, each is
+//! The leader first asks every member what it knows. If all know the format, each is
 //! told that commands of that format may come, and notes it on its disk: from then on an older
 //! program refuses to open the directory, and to take connections. Only when all have noted it is
 //! the format put in force, by a command that names them: so a member that joins meanwhile is
 //! asked, too. What is in force never goes back.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::{
     cluster::Members,
-    node::{
-        leader::turns::while_leading, members::programs::Programs, requests::propose::Proposer,
-    },
-    raft::Raft,
+    node::{Error, members::programs::Programs, requests::propose::Proposer},
 };
 use base::{
     proto::{
@@ -26,33 +24,29 @@ use base::{
     types::Format,
 };
 
-/// How often the leader checks whether all members know more than is in force.
-const TURN: Duration = Duration::from_secs(4);
-
-pub(crate) struct FormatKeeper {
-    pub(crate) raft: Raft,
+/// Raises the format. Clones work on the same cluster.
+#[derive(Clone)]
+pub struct FormatKeeper {
     pub(crate) proposer: Proposer,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) programs: Programs,
-    /// The newest format that this program knows.
-    pub(crate) newest: Format,
 }
 
 impl FormatKeeper {
-    /// Raises the format when that is possible, while this member leads.
-    pub(crate) async fn run(self) {
-        let mut turns = while_leading(&self.raft);
-        while let Some(()) = turns.after(TURN).await {
-            let members = self.members.borrow().clone();
-            if members.cluster.is_some() && members.format < self.newest {
-                self.raise(&members).await;
-            }
+    /// Returns once commands of this format may be proposed.
+    ///
+    /// # Errors
+    /// [`Error::UnknownToSome`] if a member does not know it, or does not answer.
+    pub async fn require(&self, format: Format) -> Result<(), Error> {
+        let members = self.members.borrow().clone();
+        if members.cluster.is_some() && members.format < format {
+            self.raise(&members, format).await;
         }
+        if self.members.borrow().format < format { Err(Error::UnknownToSome) } else { Ok(()) }
     }
 
-    async fn raise(&self, members: &Members) {
-        let Some(to) = self.known_to_all(members).await else { return };
-        if to <= members.format || !self.is_noted_by_all(members, to).await {
+    async fn raise(&self, members: &Members, to: Format) {
+        if !self.is_known_to_all(members, to).await || !self.is_noted_by_all(members, to).await {
             return;
         }
         let members = members.rows.iter().map(|row| row.member.id).collect();
@@ -63,11 +57,10 @@ impl FormatKeeper {
         }
     }
 
-    /// The newest format that every member knows; `None` if one does not answer.
-    async fn known_to_all(&self, members: &Members) -> Option<Format> {
-        fail::fail_point!("format-not-asked", |_| Some(self.newest));
-        let answers = self.ask_all(members, 0).await?;
-        answers.iter().map(|answer| Format::from_wire(answer.format)).min()
+    async fn is_known_to_all(&self, members: &Members, format: Format) -> bool {
+        fail::fail_point!("format-not-asked", |_| true);
+        let knows = |answer: &Versions| Format::from_wire(answer.format) >= format;
+        self.ask_all(members, 0).await.is_some_and(|answers| answers.iter().all(knows))
     }
 
     async fn is_noted_by_all(&self, members: &Members, format: Format) -> bool {

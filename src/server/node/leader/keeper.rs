@@ -24,6 +24,7 @@ use tokio::{
 
 use crate::{
     cluster::Members,
+    connection::Connections,
     lease::{self, ExpiryQueue, Lease, Pace, Renewal},
     node::requests::leases::NOT_YET,
     raft::{ProposeError, Raft},
@@ -56,6 +57,7 @@ const TELLING_TURN: Duration = Duration::from_millis(100);
 pub(crate) struct LeaseKeeper {
     raft: Raft,
     members: watch::Receiver<Arc<Members>>,
+    connections: watch::Receiver<Arc<Connections>>,
     timers: Arc<Mutex<Option<Timers>>>,
     /// A renewal waits for other members to be told.
     asked: Arc<Notify>,
@@ -148,9 +150,13 @@ impl Timers {
 }
 
 impl LeaseKeeper {
-    pub(crate) fn new(raft: Raft, members: watch::Receiver<Arc<Members>>) -> LeaseKeeper {
+    pub(crate) fn new(
+        raft: Raft,
+        members: watch::Receiver<Arc<Members>>,
+        connections: watch::Receiver<Arc<Connections>>,
+    ) -> LeaseKeeper {
         let (timers, asked, told) = (Arc::default(), Arc::default(), watch::Sender::default());
-        LeaseKeeper { raft, members, timers, asked, told }
+        LeaseKeeper { raft, members, connections, timers, asked, told }
     }
 
     /// Told by the apply thread what happened to the lease table, in order.
@@ -177,6 +183,11 @@ impl LeaseKeeper {
         *self.lock() = Some(timers);
     }
 
+    /// The term of the timers, if this member has any.
+    pub(crate) fn term(&self) -> Option<u64> {
+        self.lock().as_ref().map(|timers| timers.term)
+    }
+
     /// Notes when this member can't lead for a while, until Raft has ended. Timers of a term that
     /// is over are dropped.
     pub(crate) async fn watch_interruptions(&self) {
@@ -200,8 +211,11 @@ impl LeaseKeeper {
     }
 
     /// Looks at the timers, if this member leads by them. Also `None` while a new leader has not
-    /// yet applied what its predecessors committed.
+    /// yet applied what its predecessors committed, and while a source keeps the time of leases.
     fn timers<T>(&self, look: impl FnOnce(&mut Timers, std::time::Instant) -> T) -> Option<T> {
+        if !self.connections.borrow().standby.stage().takes_writes() {
+            return None;
+        }
         let now = Instant::now().into_std();
         let leadership = *self.raft.leadership().borrow();
         let leads_in = (leadership.leader == Some(self.raft.id())).then_some(leadership.term);

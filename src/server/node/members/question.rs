@@ -7,13 +7,14 @@ use prost::Message;
 use crate::raft::{PeerError, Peers};
 use base::{
     proto::{
+        connect::{ClustersAnswer, ClustersAsked},
         peer::{
             Arrived, ArrivedReply, Campaign, CampaignReply, HashKv, HashKvReply, LeaseOrder,
             LeaseOrderReply, LeaseRenew, LeaseRenewReply, LeaseTimeToLive, LeaseTimeToLiveReply,
             LeasesRenew, LeasesRenewReply, LogAsked, LogShared, LogSharedReply, MemberPromote,
-            MemberPromoteReply, MembersSeen, MembersSeenReply, Propose, ProposeOnce, ProposeReply,
-            ReadIndex, ReadIndexReply, RegionLead, RegionLeadReply, Reply, Request, TimingAsked,
-            TimingReply, Versions, VersionsAsked, reply, request,
+            MemberPromoteReply, MembersSeen, MembersSeenReply, Passed, PassedReply, Propose,
+            ProposeOnce, ProposeReply, ReadIndex, ReadIndexReply, RegionLead, RegionLeadReply,
+            Reply, Request, TimingAsked, TimingReply, Versions, VersionsAsked, reply, request,
         },
         region::MemberLog,
     },
@@ -75,6 +76,7 @@ questions!(
     LogAsked => Log => MemberLog,
     Arrived => Arrived => ArrivedReply,
     VersionsAsked => Versions => Versions,
+    Passed => Passed => PassedReply,
 );
 
 impl Question for ProposeOnce {
@@ -88,6 +90,26 @@ impl Question for ProposeOnce {
     fn answer(reply: reply::Reply) -> Option<Self::Answer> {
         match reply {
             reply::Reply::ProposeOnce(answer) => Some(Some(answer)),
+            _ => None,
+        }
+    }
+
+    fn unknown() -> Option<Self::Answer> {
+        Some(None)
+    }
+}
+
+impl Question for Box<ClustersAsked> {
+    /// `None` from a release that connects no clusters.
+    type Answer = Option<ClustersAnswer>;
+
+    fn into_request(self) -> request::Request {
+        request::Request::Clusters(self)
+    }
+
+    fn answer(reply: reply::Reply) -> Option<Self::Answer> {
+        match reply {
+            reply::Reply::Clusters(answer) => Some(Some(answer)),
             _ => None,
         }
     }

@@ -97,3 +97,16 @@ impl Operation for CompactionRequest {
         matches!(reply, Reply::Compact(_)).then_some(revision)
     }
 }
+
+/// Any of them, for whoever passes it on.
+impl Operation for command::Operation {
+    type Reply = (Reply, Revision);
+
+    fn into_operation(self) -> command::Operation {
+        self
+    }
+
+    fn reply(reply: Reply, revision: Revision) -> Option<(Reply, Revision)> {
+        Some((reply, revision))
+    }
+}

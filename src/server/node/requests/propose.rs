@@ -137,7 +137,9 @@ impl Proposer {
         self.decide(&mut command)?;
         let id = self.0.replies.stamp(&mut command);
         let encoded = Bytes::from(command.encode_to_vec());
-        if encoded.len() > self.0.settings.max_request_bytes + COMMAND_OVERHEAD_MAX {
+        // What a source has taken is not for this member to limit.
+        let is_limited = !matches!(command.operation, Some(command::Operation::Mirror(_)));
+        if is_limited && encoded.len() > self.0.settings.max_request_bytes + COMMAND_OVERHEAD_MAX {
             return Err(Error::RequestTooLarge);
         }
         // A command larger than all that is allowed must wait until nothing else is under way.

@@ -18,7 +18,7 @@ const UNDER_WAY_MAX: usize = 125;
 
 /// Makes rounds for the requests from `inbox`, until no more can come. No request joins a round
 /// that has begun: it may have been answered before.
-pub(super) async fn share<T, R: Future<Output = ()>>(
+pub(crate) async fn share<T, R: Future<Output = ()>>(
     mut inbox: mpsc::Receiver<T>,
     most: usize,
     round: impl Fn(Vec<T>) -> R,

@@ -168,6 +168,8 @@ pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
         | Request::MembersSeen(_)
         | Request::Campaign(_)
         | Request::LogShared(_)
+        | Request::Clusters(_)
+        | Request::Passed(_)
         | Request::Timing(_) => Vec::new(),
     }
 }

@@ -9,6 +9,7 @@ use crate::{
     alarm::Alarms,
     auth,
     cluster::Members,
+    connection::Connections,
     mvcc::Head,
     node::{
         credentials::Tokens, leader::keeper::LeaseKeeper, requests::replies::Replies,
@@ -28,6 +29,7 @@ pub(crate) struct Announcer {
     pub(crate) members: watch::Sender<Arc<Members>>,
     pub(crate) account: watch::Sender<Option<Arc<Account>>>,
     pub(crate) alarms: watch::Sender<Arc<Alarms>>,
+    pub(crate) connections: watch::Sender<Arc<Connections>>,
     pub(crate) compactions: Compactions,
     /// Set once Raft runs; nothing is kept before.
     pub(crate) keeper: Arc<OnceLock<LeaseKeeper>>,
@@ -43,6 +45,7 @@ impl Announcer {
                 self.refresh_members();
                 self.refresh_alarms();
                 self.refresh_floor();
+                self.refresh_connections();
                 return;
             }
         };
@@ -50,8 +53,10 @@ impl Announcer {
         for outcome in &outcomes {
             members_changed |= outcome.applied.members_changed;
             outcome.applied.auth.iter().for_each(|change| self.authentication_changed(change));
-            if let Ok(Reply::Compact(compacted)) = &outcome.applied.reply {
-                self.compactions.add(*compacted);
+            match &outcome.applied.reply {
+                Ok(Reply::Compact(compacted)) => self.compactions.add(*compacted),
+                Ok(Reply::Copied) => self.refresh_floor(),
+                _ => {}
             }
         }
         if outcomes.iter().any(|outcome| outcome.applied.alarms_changed) {
@@ -69,6 +74,9 @@ impl Announcer {
                     self.take_over(keeper, outcome.id.term);
                 }
             }
+        }
+        if outcomes.iter().any(|outcome| outcome.applied.connections_changed) {
+            self.refresh_connections();
         }
         self.replies.applied(outcomes);
     }
@@ -88,6 +96,23 @@ impl Announcer {
             // Without its timers this leader revokes nothing: safe, and worth a word.
             Err(error) => error!(%error, "could not read the leases on becoming leader"),
         }
+    }
+
+    /// Timers stand still while a source keeps the time of leases. They begin anew before anybody
+    /// hears that this cluster keeps it.
+    fn refresh_connections(&self) {
+        let now = match Connections::read(&self.storage.snapshot()) {
+            Ok(now) => now,
+            Err(error) => return error!(%error, "could not read the connected clusters"),
+        };
+        if now.standby.version != self.connections.borrow().standby.version
+            && now.standby.stage().takes_writes()
+            && let Some(keeper) = self.keeper.get()
+            && let Some(term) = keeper.term()
+        {
+            self.take_over(keeper, term);
+        }
+        self.connections.send_replace(Arc::new(now));
     }
 
     fn refresh_floor(&self) {

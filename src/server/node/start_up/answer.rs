@@ -11,6 +11,7 @@ use tokio::{
 
 use crate::{
     node::{
+        connect::Desk,
         leader::{
             corruption, keeper::LeaseKeeper, placement::Placement, timing::Timekeeper, ways::Ways,
         },
@@ -54,6 +55,7 @@ pub(crate) struct Answers {
     ways: Ways,
     programs: Programs,
     whereabouts: Whereabouts,
+    desk: Desk,
 }
 
 impl Answers {
@@ -62,7 +64,7 @@ impl Answers {
         keeper: LeaseKeeper,
         hashes: Hashes,
         (placement, timekeeper, survivors): (Placement, Timekeeper, Survivors),
-        programs: Programs,
+        (programs, desk): (Programs, Desk),
     ) -> Answers {
         let proposed = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
         let whereabouts = Whereabouts::new(&raft, &programs);
@@ -77,6 +79,7 @@ impl Answers {
             ways: Ways::default(),
             programs,
             whereabouts,
+            desk,
         }
     }
 
@@ -155,6 +158,7 @@ impl Answers {
             Request::Versions(asked) => Reply::Versions(self.programs.own(asked).await),
             // A member that can't read its store has nothing that a cluster could go on with.
             Request::Log(_) => Reply::Log(self.survivors.log().unwrap_or_default()),
+            Request::Clusters(_) | Request::Passed(_) => self.desk.answer(request).await,
         }
     }
 
@@ -239,6 +243,8 @@ fn needs_keys(request: &Request) -> bool {
         | Request::LeasesRenew(_)
         | Request::LeaseTimeToLive(_)
         | Request::LeaseOrder(_)
+        | Request::Clusters(_)
+        | Request::Passed(_)
         | Request::HashKv(_) => true,
         Request::ReadIndex(_)
         | Request::MemberPromote(_)

@@ -1,5 +1,6 @@
 //! Starting and stopping a member.
 
+mod handles;
 mod opened;
 
 use std::sync::{Arc, OnceLock};
@@ -8,45 +9,32 @@ use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::opened::Opened;
+use self::{handles::Handles, opened::Opened};
 use crate::{
     cluster::Members,
     node::{
         Ended, Node, Options,
-        credentials::{self, Credentials},
         leader::{
             corruption::{Comparison, Watchman},
-            formats::FormatKeeper,
             jobs,
             keeper::LeaseKeeper,
             placement::Placement,
-            timing::Timekeeper,
-            versions::{VersionKeeper, VersionPage},
+            versions::VersionPage,
             witness,
         },
-        members::{ask::Leader, programs::Programs},
-        orders::{
-            downgrades::Downgrades, membership::Membership, regions::Regions, survivors::Survivors,
-        },
-        requests::{
-            leases::Leases, propose::Proposer, read::Reader, replies::Replies, status::StatusHandle,
-        },
-        space::Space,
+        requests::replies::Replies,
         start_up::{
             answer::Answers,
             peers::{MembersGate, answer, connections},
             roles,
             told::Told,
         },
-        state::saver::Saver,
         upkeep::{
             introduce::{Introduction, address_members, introduce, set_addresses},
             whereabouts::Traveller,
         },
     },
     raft::{Answering, Incoming, Parts, Peers, Raft, StartError, peers},
-    storage::Storage,
-    watch::WatchHub,
 };
 use base::{network::PeerUrl, proto::etcdserverpb::Member, types::Timing};
 
@@ -257,168 +245,6 @@ fn run_all(
         tasks.spawn(stop.clone().run_until_cancelled_owned(work));
     }
     (tasks, stop)
-}
-
-/// The handles of a member, with the work behind them.
-struct Handles {
-    node: Node,
-    keeper: LeaseKeeper,
-    answers: Answers,
-    placement: Placement,
-    leader: Leader,
-    timekeeper: Timekeeper,
-    /// Serves proposals, reads and renewals, and keeps the versions up to date.
-    work: [BoxFuture<'static, ()>; 4],
-}
-
-impl Handles {
-    fn new(
-        options: &Options,
-        raft: &Raft,
-        storage: &Storage,
-        (watch, end): (WatchHub, watch::Sender<Option<Ended>>),
-        replies: Replies,
-        told: &Told,
-    ) -> Handles {
-        let timeout = options.request_timeout;
-        let keeper = LeaseKeeper::new(raft.clone(), told.members.clone());
-        let placement = Placement::new(options, raft, &told.members, &told.account);
-        let timekeeper = Timekeeper::new(options.timing, raft, &told.members, &placement);
-        let survivors = Survivors::new(raft, storage, &told.members, options.labels.role(), end);
-        let programs = Programs::new(raft, &options.version, &options.formats, options.epoch);
-        let answers = Answers::new(
-            raft.clone(),
-            keeper.clone(),
-            told.hashes.clone(),
-            (placement.clone(), timekeeper.clone(), survivors.clone()),
-            programs.clone(),
-        );
-        let leader = Leader::new(raft.clone(), answers.to_itself());
-        let (proposer, proposing) = Proposer::new(
-            raft.clone(),
-            leader.clone(),
-            replies,
-            told.members.clone(),
-            (options.settings, timeout, options.seed),
-        );
-        let (reader, reading) = Reader::new(
-            raft.clone(),
-            leader.clone(),
-            (storage.clone(), watch.clone()),
-            (told.compactions.clone(), told.hashes.clone()),
-            timeout,
-        );
-        let credentials = credentials(options, raft, storage, told, (&proposer, &reader));
-        let membership = membership(options, raft, &leader, (&proposer, &reader));
-        let versions = versions(options, raft, told, (&proposer, &programs));
-        let downgrades = Downgrades { proposer: proposer.clone(), reader: reader.clone() };
-        let space = space(options, storage, told, (&proposer, &reader));
-        let (leases, renewing) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
-        let node = Node {
-            identity: options.identity,
-            labels: options.labels.clone(),
-            settings: options.settings,
-            proposer,
-            reader,
-            watch,
-            leases,
-            regions: Regions::new(&credentials, &membership, &placement),
-            survivors,
-            membership,
-            downgrades,
-            saver: Saver::new(storage.clone(), options.state_dir.clone()),
-            status: status(options, raft, storage, told),
-            space,
-            credentials,
-        };
-        let work = [proposing.boxed(), reading.boxed(), renewing.boxed(), versions];
-        Handles { node, keeper, answers, placement, leader, timekeeper, work }
-    }
-}
-
-fn membership(
-    options: &Options,
-    raft: &Raft,
-    leader: &Leader,
-    (proposer, reader): (&Proposer, &Reader),
-) -> Membership {
-    Membership {
-        identity: options.identity,
-        raft: raft.clone(),
-        leader: leader.clone(),
-        proposer: proposer.clone(),
-        reader: reader.clone(),
-        settings: options.settings,
-        timeout: options.request_timeout,
-    }
-}
-
-fn status(options: &Options, raft: &Raft, storage: &Storage, told: &Told) -> StatusHandle {
-    let lists = (told.members.clone(), told.alarms.clone());
-    StatusHandle::new(options, raft.clone(), storage.clone(), lists)
-}
-
-/// What the members agree on about their releases.
-fn versions(
-    options: &Options,
-    raft: &Raft,
-    told: &Told,
-    (proposer, programs): (&Proposer, &Programs),
-) -> BoxFuture<'static, ()> {
-    let formats = FormatKeeper {
-        raft: raft.clone(),
-        proposer: proposer.clone(),
-        members: told.members.clone(),
-        programs: programs.clone(),
-        newest: options.formats.newest(),
-    };
-    let versions = VersionKeeper {
-        raft: raft.clone(),
-        proposer: proposer.clone(),
-        members: told.members.clone(),
-        identity: options.identity,
-        programs: programs.clone(),
-        server: options.version.clone(),
-        settings: options.settings,
-    };
-    futures::future::join(versions.run(), formats.run()).map(drop).boxed()
-}
-
-fn space(
-    options: &Options,
-    storage: &Storage,
-    told: &Told,
-    (proposer, reader): (&Proposer, &Reader),
-) -> Space {
-    Space::new(
-        options.identity,
-        storage.clone(),
-        proposer.clone(),
-        reader.clone(),
-        told.alarms.clone(),
-        (options.settings, options.places.clone()),
-    )
-}
-
-fn credentials(
-    options: &Options,
-    raft: &Raft,
-    storage: &Storage,
-    told: &Told,
-    (proposer, reader): (&Proposer, &Reader),
-) -> Credentials {
-    Credentials::new(credentials::Parts {
-        options: options.credentials.clone(),
-        tokens: told.authority.tokens.clone(),
-        in_force: told.authority.in_force.clone(),
-        storage: storage.clone(),
-        raft: raft.clone(),
-        proposer: proposer.clone(),
-        reader: reader.clone(),
-        timeout: options.request_timeout,
-        members: told.members.clone(),
-        own: (options.identity.member, options.incarnation),
-    })
 }
 
 async fn open_ports(peers: &Peers, urls: &[PeerUrl]) -> Result<Vec<peers::Bound>, StartError> {

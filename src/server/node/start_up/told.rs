@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use crate::{
     alarm::Alarms,
     cluster::Members,
+    connection::Connections,
     mvcc::Head,
     node::{
         Options,
@@ -39,6 +40,7 @@ pub(crate) struct Told {
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) account: watch::Receiver<Option<Arc<Account>>>,
     pub(crate) alarms: watch::Receiver<Arc<Alarms>>,
+    pub(crate) connections: watch::Receiver<Arc<Connections>>,
     pub(crate) compactions: Compactions,
     pub(crate) hashes: Hashes,
     pub(crate) authority: Authority,
@@ -57,6 +59,8 @@ impl Told {
         let account = account::read(&snapshot)?.map(Arc::new);
         let (account, account_now) = watch::channel(account);
         let (alarms, alarms_now) = watch::channel(Arc::new(Alarms::read(&snapshot)?));
+        let (connections, connections_now) =
+            watch::channel(Arc::new(Connections::read(&snapshot)?));
         let compactions = Compactions::new(Head::read(&snapshot)?.floor, options.settings);
         let hashes = Hashes::new(storage.clone(), compactions.clone());
         let authority = Authority::new(options);
@@ -67,6 +71,7 @@ impl Told {
             members,
             account,
             alarms,
+            connections,
             compactions: compactions.clone(),
             keeper: keeper.clone(),
             tokens: authority.tokens.clone(),
@@ -75,6 +80,7 @@ impl Told {
             members: members_now,
             account: account_now,
             alarms: alarms_now,
+            connections: connections_now,
             compactions,
             hashes,
             authority,

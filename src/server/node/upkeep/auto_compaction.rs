@@ -42,8 +42,9 @@ async fn by_time(node: Node, period: Duration) {
     loop {
         tokio::time::sleep(history.pause()).await;
         let Some(revision) = history.look(current(&node), Instant::now()) else { continue };
-        // Followers keep the history too, for the day when they lead.
-        if !node.membership.raft.leads() {
+        // Followers keep the history too, for the day when they lead; a standby compacts when its
+        // source does.
+        if !node.membership.raft.leads() || !node.passage.stage().takes_writes() {
             continue;
         }
         let start = Instant::now();
@@ -78,7 +79,7 @@ async fn by_revisions(node: Node, count: u64) {
     let mut turns = while_leading(&node.membership.raft);
     while let Some(()) = turns.after(REVISIONS_INTERVAL).await {
         let revision = current(&node).saturating_sub(count);
-        if revision <= 0 || revision == done {
+        if revision <= 0 || revision == done || !node.passage.stage().takes_writes() {
             continue;
         }
         let start = Instant::now();
@@ -151,7 +152,7 @@ fn current(node: &Node) -> i64 {
 /// A revision that has been compacted already counts as done.
 async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
     let request = CompactionRequest { revision, physical: false };
-    match node.proposer.propose(&Caller::default(), request).await {
+    match node.passage.propose(&Caller::default(), request).await {
         Ok(_) => Ok(()),
         Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
         Err(error) => Err(error),

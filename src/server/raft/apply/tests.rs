@@ -63,7 +63,7 @@ fn a_command_of_a_newer_release_is_not_passed_over() {
     };
     check(
         Command { operation: Some(put()), format: 9, ..Command::default() },
-        "format 9 is of a newer release, and this one knows formats up to 2",
+        "format 9 is of a newer release, and this one knows formats up to 3",
     );
     // An operation that was added after this program was built.
     check(

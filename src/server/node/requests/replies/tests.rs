@@ -31,6 +31,7 @@ fn entry(term: u64, node: u64, proposal: Option<u64>) -> Outcome {
             leases: Vec::new(),
             members_changed: false,
             alarms_changed: false,
+            connections_changed: false,
             auth: Vec::new(),
         },
     }

@@ -1,0 +1,78 @@
+//! Connected clusters as they are replicated: how each is reached, and what this cluster is to the
+//! one whose data it holds.
+
+use prost::Message;
+
+use crate::storage::{
+    Batch, Error, Rows,
+    tables::{MetaKey, Table},
+};
+use base::proto::connect::{Connection, Standby};
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Connections {
+    /// By name.
+    pub list: Vec<Connection>,
+    pub standby: Standby,
+}
+
+/// Why a standby does not do something.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    #[error("this cluster is a standby, and its source takes the writes")]
+    Standby,
+    #[error("this standby is still copying its source")]
+    Copying,
+    #[error("this standby is read-only; write at its source")]
+    ReadOnly,
+    #[error("users and roles are changed at the source of a standby, which then copies them")]
+    Users,
+    #[error("this standby no longer follows its source: {0}")]
+    Apart(String),
+    #[error("this Orrery has data of its own, and only an empty one can become a standby")]
+    OwnData,
+    #[error("this Orrery already holds the data of {0}")]
+    OtherStandby(String),
+    #[error("the stage of the move has changed meanwhile")]
+    Changed,
+    /// What comes before it has not been applied, or it has been already.
+    #[error("a change of the source has come out of turn")]
+    OutOfTurn,
+    #[error("revision {0} of the source does not follow from the revisions here")]
+    Differs(i64),
+}
+
+impl Connections {
+    pub fn read(rows: &dyn Rows) -> Result<Connections, Error> {
+        let mut cursor = rows.cursor(Table::Connections);
+        cursor.seek(&[])?;
+        let mut list = Vec::new();
+        while let Some((_, row)) = cursor.row() {
+            let corrupt = |error: prost::DecodeError| Table::Connections.corrupt(error.to_string());
+            list.push(Connection::decode(row).map_err(corrupt)?);
+            cursor.step()?;
+        }
+        Ok(Connections { list, standby: standby(rows)? })
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Connection> {
+        self.list.iter().find(|connection| connection.name == name)
+    }
+}
+
+pub fn standby(rows: &dyn Rows) -> Result<Standby, Error> {
+    let row = rows.get(Table::Meta, &MetaKey::Standby.key())?.unwrap_or_default();
+    Standby::decode(row).map_err(|_| Table::Meta.corrupt("standby"))
+}
+
+pub fn put_standby(batch: &mut Batch<'_>, standby: &Standby) {
+    batch.put(Table::Meta, &MetaKey::Standby.key(), standby.encode_to_vec());
+}
+
+pub fn put(batch: &mut Batch<'_>, connection: &Connection) {
+    batch.put(Table::Connections, connection.name.as_bytes(), connection.encode_to_vec());
+}
+
+pub fn remove(batch: &mut Batch<'_>, name: &str) {
+    batch.delete(Table::Connections, name.as_bytes());
+}

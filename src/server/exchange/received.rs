@@ -1,0 +1,172 @@
+//! A source's snapshot as the parts that a standby lacks.
+//!
+//! Those are the rows after the last revision that it has. If the source has compacted beyond that,
+//! the snapshot also lacks the deletions in between. For each key that is gone, a deletion is made
+//! up, below the new floor, where nobody can read it.
+
+use std::{collections::BTreeSet, fs::File, mem};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{Error, load, names};
+use crate::{
+    mvcc::{
+        Live,
+        transfer::{Stored, parse_etcd_key},
+    },
+    storage::Snapshot,
+};
+use base::{
+    bbolt::Database,
+    proto::{
+        connect::{CopiedRow, CopyPart, MirroredLease, MirroredUsers},
+        etcddisk,
+        mvccpb::KeyValue,
+    },
+    types::Revision,
+};
+
+/// Bytes of rows in a part, and one row more.
+const PART_BYTES: usize = 1 << 20;
+
+/// Deletions that are made up get the attempt in the upper bits of their sub-revision, so that they
+/// meet neither the source's rows nor those of another attempt.
+const ATTEMPT_SHIFT: u32 = 28;
+
+/// A snapshot file.
+pub struct Received {
+    database: Database,
+    /// 0 if nothing was compacted.
+    pub floor: i64,
+}
+
+/// Gathers rows, and hands out full parts.
+struct Parts<'a> {
+    next: CopyPart,
+    bytes: usize,
+    send: &'a mut dyn FnMut(CopyPart) -> bool,
+}
+
+impl Received {
+    pub fn open(file: File) -> Result<Received, Error> {
+        let database = Database::open(file)?;
+        let floor = load::floor(&database)?.0.map_or(0, Revision::get);
+        Ok(Received { database, floor })
+    }
+
+    pub fn leases(&self) -> Result<Vec<MirroredLease>, Error> {
+        let mirrored = |lease: etcddisk::Lease| MirroredLease {
+            id: lease.id,
+            ttl_secs: lease.ttl,
+            remaining_secs: 0,
+        };
+        Ok(self.messages(names::LEASE)?.into_iter().map(mirrored).collect())
+    }
+
+    pub fn users(&self) -> Result<MirroredUsers, Error> {
+        let state = load::auth_state(&self.database)?;
+        Ok(MirroredUsers {
+            enabled: state.is_some_and(|state| state.enabled),
+            revision: state.map_or(1, |state| state.revision),
+            users: self.messages(names::AUTH_USERS)?,
+            roles: self.messages(names::AUTH_ROLES)?,
+        })
+    }
+
+    /// Gives `send` what a store lacks that has all revisions up to `complete`: one part at least,
+    /// and no more once it returns false. Returns the snapshot's revision.
+    pub fn parts(
+        &self,
+        (ours, complete): (&Snapshot, Revision),
+        attempt: u64,
+        send: &mut dyn FnMut(CopyPart) -> bool,
+    ) -> Result<i64, Error> {
+        let next = CopyPart {
+            attempt,
+            floor: self.floor,
+            complete: complete.get(),
+            ..CopyPart::default()
+        };
+        let mut parts = Parts { next, bytes: 0, send };
+        let mut subs = (attempt << ATTEMPT_SHIFT).cast_signed()..;
+        let mut is_wanted =
+            self.gone(ours, complete)?.into_iter().zip(&mut subs).all(|(key, sub)| {
+                let message = KeyValue { key, ..KeyValue::default() }.encode_to_vec().into();
+                parts.add(CopiedRow { main: complete.next().get(), sub, tombstone: true, message })
+            });
+        let mut revision = self.floor.max(Revision::EMPTY_STORE.get());
+        self.each_row(|Stored { at, tombstone, message }| {
+            let (main, sub) = (at.main.get(), at.sub);
+            revision = revision.max(main);
+            if is_wanted && at.main > complete {
+                parts.next.complete = main - 1;
+                let message = Bytes::copy_from_slice(message);
+                is_wanted = parts.add(CopiedRow { main, sub, tombstone, message });
+            }
+            Ok(is_wanted)
+        })?;
+        parts.send();
+        Ok(revision)
+    }
+
+    /// Keys of ours whose deletion the source has forgotten.
+    fn gone(&self, ours: &Snapshot, complete: Revision) -> Result<BTreeSet<Bytes>, Error> {
+        let mut keys = BTreeSet::new();
+        if self.floor <= complete.get() {
+            return Ok(keys);
+        }
+        // An earlier attempt may have stored some of the next revision.
+        let mut live = Live::over_all(ours, complete.next())?;
+        while live.step()?.is_some() {
+            keys.insert(live.key()?);
+        }
+        self.each_row(|stored| {
+            let goes_on = !keys.is_empty() && stored.at.main.get() <= self.floor;
+            if goes_on {
+                keys.remove(&decode::<KeyValue>(names::KEY, stored.message)?.key);
+            }
+            Ok(goes_on)
+        })?;
+        Ok(keys)
+    }
+
+    /// Oldest first, for as long as `visit` returns true.
+    fn each_row(
+        &self,
+        mut visit: impl FnMut(Stored<'_>) -> Result<bool, Error>,
+    ) -> Result<(), Error> {
+        let Some(mut rows) = self.database.bucket(names::KEY.as_bytes())? else { return Ok(()) };
+        while let Some((key, message)) = rows.next_row()? {
+            let unreadable = || Error::Row { bucket: names::KEY, what: "no revision".to_owned() };
+            let (at, tombstone) = parse_etcd_key(key).ok_or_else(unreadable)?;
+            if !visit(Stored { at, tombstone, message })? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn messages<M: Message + Default>(&self, bucket: &'static str) -> Result<Vec<M>, Error> {
+        self.database.small_bucket(bucket)?.values().map(|row| decode(bucket, row)).collect()
+    }
+}
+
+impl Parts<'_> {
+    /// Whether more are wanted.
+    fn add(&mut self, row: CopiedRow) -> bool {
+        self.bytes += row.encoded_len();
+        self.next.rows.push(row);
+        self.bytes < PART_BYTES || self.send()
+    }
+
+    fn send(&mut self) -> bool {
+        let part = CopyPart { rows: mem::take(&mut self.next.rows), ..self.next };
+        (self.next.number, self.bytes) = (part.number + 1, 0);
+        (self.send)(part)
+    }
+}
+
+fn decode<M: Message + Default>(bucket: &'static str, row: &[u8]) -> Result<M, Error> {
+    M::decode(row).map_err(|error| Error::Row { bucket, what: error.to_string() })
+}

@@ -1,0 +1,90 @@
+//! Whether both sides have the same history, by HashKV.
+//!
+//! A hash covers every version since the compaction floor, so one comparison speaks for all
+//! revisions up to it. Ours is computed as if this store had the source's floor.
+
+use std::{convert::Infallible, time::Duration};
+
+use tokio::time::Instant;
+
+use super::{
+    duty::{Duty, rest},
+    survey::seconds_now,
+    trouble::Trouble,
+};
+use crate::{node::Freshness, source::Link, storage::off_thread};
+use base::{
+    proto::{
+        connect::{Recognised, mirror::Change},
+        etcdserverpb::HashKvRequest,
+    },
+    types::Revision,
+};
+
+/// Least time between two comparisons.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// The source reads all that it has.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long this cluster may take to reach the revision that the source has hashed.
+const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Different hashes are an error: [`Trouble::Apart`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Same,
+    /// One side has compacted what the other has hashed, or has not reached it.
+    Unknown,
+}
+
+impl Duty {
+    pub(super) async fn keep_comparing(&self, link: &Link) -> Result<Infallible, Trouble> {
+        loop {
+            let begun = Instant::now();
+            self.compare(link, None).await?;
+            rest(begun, PAUSE).await;
+        }
+    }
+
+    /// Compares at a revision that both have, or at the source's newest.
+    pub(super) async fn compare(&self, link: &Link, at: Option<i64>) -> Result<Verdict, Trouble> {
+        // While etcd is still removing the versions of an empty store, its hash has some of them.
+        match self.compare_once(link, at).await {
+            Err(Trouble::Apart(_)) => self.compare_once(link, at).await,
+            verdict => verdict,
+        }
+    }
+
+    async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict, Trouble> {
+        // At its floor etcd answers with a hash from before the compaction, unless it is asked for
+        // its newest revision.
+        let newest = link.head().await?.revision;
+        let asked = at.filter(|at| *at < newest).unwrap_or(0);
+        let there = match link.call_within(HashKvRequest { revision: asked }, HASH_TIMEOUT).await {
+            Err(error) if error.is_compacted() => return Ok(Verdict::Unknown),
+            there => there?,
+        };
+        let hashed = if asked == 0 { there.header.unwrap_or_default().revision } else { asked };
+        let patience = if at.is_some() { Duration::ZERO } else { REACH_TIMEOUT };
+        if self.head() < hashed && self.reach(hashed, patience).await.is_err() {
+            return Ok(Verdict::Unknown);
+        }
+        let (view, _) = self.now(Freshness::Any).await?;
+        let floor = Revision::from_wire(there.compact_revision);
+        let ours = off_thread(move || view.keys().hash_as_if(floor, hashed)).await?;
+        match ours {
+            None => Ok(Verdict::Unknown),
+            Some(hash) if hash == there.hash => {
+                self.progress.send_modify(|progress| progress.compared = (hashed, seconds_now()));
+                Ok(Verdict::Same)
+            }
+            Some(_) => Err(Trouble::Apart(format!("HashKV differs at revision {hashed}"))),
+        }
+    }
+
+    /// The source has this cluster's history, whatever was thought before.
+    pub(super) async fn recognised(&self, cluster_id: u64) -> Result<(), Trouble> {
+        Ok(self.mirror(Change::Recognised(Recognised { apart: String::new(), cluster_id })).await?)
+    }
+}

@@ -1,0 +1,200 @@
+//! The leader's work for the one source whose data this cluster holds, during one epoch.
+
+use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tracing::{info, warn};
+
+use super::{Parts, trouble::Trouble};
+use crate::{
+    auth,
+    connection::Rejection as Refused,
+    node::{Error, Freshness},
+    source::Source,
+    state_machine::{Rejection, View},
+};
+use base::{
+    proto::{
+        command::command::Operation,
+        connect::{ConnectionRemove, Mirror, Recognised, Stage, Standby, mirror::Change},
+    },
+    types::Revision,
+};
+
+/// Least pause before work that has failed begins again.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// The same after the histories were found to differ: finding out again takes two hashes.
+const RETRY_APART: Duration = Duration::from_secs(1);
+
+/// Rows of an unfinished copy that one command removes.
+const DISCARDED_ROWS: u32 = 5000;
+
+/// Clones share the progress.
+#[derive(Clone)]
+pub(super) struct Duty {
+    pub(super) parts: Arc<Parts>,
+    /// As it was when the epoch began, or this member began to lead.
+    pub(super) begun: Standby,
+    pub(super) source: Source,
+    pub(super) progress: watch::Sender<Progress>,
+}
+
+/// What this leader has found out.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) trouble: String,
+    /// The source's revision at the last looks, oldest first.
+    pub(super) looks: VecDeque<(Instant, i64)>,
+    /// The revision that was last found equal, and when, in seconds since 1970.
+    pub(super) compared: (i64, i64),
+    /// Of a snapshot on its way.
+    pub(super) received_bytes: u64,
+    pub(super) copied_bytes: u64,
+    /// Snapshots that were copied since the standby was last level with the source.
+    pub(super) copies: u32,
+    /// The last revision of ours that the source has; `None` while that is in doubt.
+    pub(super) replayed: Option<i64>,
+    /// The compaction floor and the users that the source has been given.
+    pub(super) floor_there: i64,
+    pub(super) users_there: Option<auth::table::State>,
+}
+
+impl Duty {
+    /// Runs until it is dropped, or the connection is gone.
+    pub(super) async fn run(self) {
+        match self.begun.stage() {
+            Stage::Leaving => {
+                while let Err(trouble) = self.leave().await {
+                    self.after(trouble).await;
+                }
+            }
+            stage if stage.follows() => self.again_and_again(|| self.follow()).await,
+            _ => {
+                tokio::join!(self.again_and_again(|| self.replay()), self.hold_leases());
+            }
+        }
+    }
+
+    async fn again_and_again<F>(&self, work: impl Fn() -> F)
+    where
+        F: Future<Output = Result<Infallible, Trouble>>,
+    {
+        loop {
+            let Err(trouble) = Box::pin(work()).await;
+            self.after(trouble).await;
+        }
+    }
+
+    /// Tells of a trouble if it is new, and waits until it is time to try again.
+    async fn after(&self, trouble: Trouble) {
+        let (name, text) = (&self.begun.name, trouble.to_string());
+        self.progress.send_modify(|progress| {
+            if progress.trouble != text {
+                warn!(name, reason = text, "a connected cluster is not in step");
+            }
+            progress.trouble.clone_from(&text);
+            (progress.replayed, progress.floor_there) = (None, 0);
+        });
+        if !matches!(trouble, Trouble::Apart(_)) {
+            return sleep(RETRY).await;
+        }
+        self.note_apart(text).await;
+        sleep(RETRY_APART).await;
+    }
+
+    /// The first reason is kept, since later ones follow from it. If it can't be noted now, it is
+    /// found again.
+    pub(super) async fn note_apart(&self, apart: String) {
+        if self.parts.connections.borrow().standby.apart.is_empty() {
+            let _ = self.mirror(Change::Recognised(Recognised { apart, cluster_id: 0 })).await;
+        }
+    }
+
+    /// The work goes on.
+    pub(super) fn untroubled(&self) {
+        self.progress.send_if_modified(|progress| {
+            let had_trouble = !std::mem::take(&mut progress.trouble).is_empty();
+            if had_trouble {
+                info!(name = self.begun.name, "a connected cluster is in step again");
+            }
+            had_trouble
+        });
+    }
+
+    async fn leave(&self) -> Result<(), Trouble> {
+        while self.now(Freshness::Any).await?.1.copy.is_some() {
+            self.mirror(Change::Discard(DISCARDED_ROWS)).await?;
+        }
+        let remove = ConnectionRemove { name: self.begun.name.clone() };
+        self.parts.proposer.command(Operation::ConnectionRemove(remove)).await?;
+        Ok(())
+    }
+
+    /// The state here, if it is still of this epoch.
+    pub(super) async fn now(&self, freshness: Freshness) -> Result<(View, Standby), Trouble> {
+        let view = self.parts.reader.view(freshness).await?;
+        let standby = view.standby()?;
+        if standby.epoch != self.begun.epoch {
+            return Err(Refused::Changed.into());
+        }
+        Ok((view, standby))
+    }
+
+    pub(super) fn head(&self) -> i64 {
+        self.parts.hub.head().get()
+    }
+
+    /// Waits until this cluster has a revision.
+    pub(super) async fn reach(&self, revision: i64, limit: Duration) -> Result<(), Trouble> {
+        let freshness = Revision::from_wire(revision).map_or(Freshness::Any, Freshness::AtLeast);
+        let reached = async {
+            loop {
+                match self.parts.reader.reach(freshness, None).await {
+                    Err(Error::SessionNotAvailable { .. }) => {}
+                    reached => return reached,
+                }
+            }
+        };
+        Ok(timeout(limit, reached).await.map_err(|_| self.behind("this standby", limit))??)
+    }
+
+    pub(super) fn behind(&self, who: &'static str, limit: Duration) -> Trouble {
+        let why = match self.progress.borrow().trouble.as_str() {
+            "" => String::new(),
+            trouble => format!(": {trouble}"),
+        };
+        Trouble::Behind(who, limit, why)
+    }
+
+    pub(super) async fn mirror(&self, change: Change) -> Result<(), Error> {
+        let mirror = Box::new(Mirror { epoch: self.begun.epoch, change: Some(change) });
+        self.parts.proposer.command(Operation::Mirror(mirror)).await.map(drop)
+    }
+
+    /// Proposes changes together, each of which needs the one before. They mostly enter the log in
+    /// their order; those that do not are refused, and proposed again.
+    pub(super) async fn mirror_in_order(&self, changes: Vec<Change>) -> Result<(), Trouble> {
+        self.parts.space.admit(changes.iter().map(|it| it.encoded_len() as u64).sum()).await?;
+        let outcomes = join_all(changes.iter().map(|change| self.mirror(change.clone()))).await;
+        for (change, outcome) in changes.into_iter().zip(outcomes) {
+            match outcome {
+                Err(Error::Rejected(Rejection::Connection(Refused::OutOfTurn))) => {
+                    self.mirror(change).await?;
+                }
+                outcome => outcome?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Pauses after work that is repeated: for `least`, or so long that the work takes no more than a
+/// twentieth of the time.
+pub(super) async fn rest(begun: Instant, least: Duration) {
+    sleep(least.max(begun.elapsed() * 19)).await;
+}

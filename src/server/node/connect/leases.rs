@@ -1,0 +1,205 @@
+//! The same leases on both sides. Only the side that takes the writes lets them end; no lease ends
+//! earlier than its holder was told, and a switch may give it more time.
+
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
+
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{duty::Duty, trouble::Trouble};
+use crate::{
+    node::Freshness,
+    source::{self, Link},
+};
+use base::proto::{
+    connect::{MirroredLease, MirroredLeases, mirror::Change},
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    },
+};
+
+/// Calls about single leases that are under way at once.
+const CALLS_AT_ONCE: usize = 64;
+
+/// Leases in one command.
+const LEASES_AT_ONCE: usize = 10_000;
+
+/// Time between two rounds of renewals; the shortest lease has two seconds.
+const HOLD_TURN: Duration = Duration::from_millis(300);
+
+/// How long a fence asks for the time that leases have left. The others get their full time.
+const ASKING_MAX: Duration = Duration::from_millis(250);
+
+/// A lease with less than this many seconds could end at the source before it is held there.
+const ENDING_SECS: i64 = 3;
+
+/// Seconds of a lease that has ended here, while the source still needs it for earlier revisions.
+pub(super) const ENDED_TTL_SECS: i64 = 60;
+
+/// What the source says of leases, in any order. One that it does not have has no granted time.
+pub(super) fn times<'a>(
+    link: &'a Link,
+    ids: BoxStream<'a, i64>,
+) -> BoxStream<'a, Result<LeaseTimeToLiveResponse, source::Error>> {
+    let ask = move |id| async move {
+        let time = link.call(LeaseTimeToLiveRequest { id, keys: false }).await?;
+        Ok(LeaseTimeToLiveResponse { id, ..time })
+    };
+    ids.map(ask).buffer_unordered(CALLS_AT_ONCE).boxed()
+}
+
+/// Grants leases by their ids and seconds, unless the source has them.
+pub(super) async fn grant(link: &Link, leases: Vec<(i64, i64)>) -> Result<(), source::Error> {
+    let grant = |(id, ttl)| async move {
+        match link.call(LeaseGrantRequest { id, ttl }).await {
+            Err(error) if !error.says("lease already exists") => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    };
+    stream::iter(leases).map(Ok).try_for_each_concurrent(CALLS_AT_ONCE, grant).await
+}
+
+/// The source's leases at one moment, to be taken over.
+pub(super) struct Found {
+    pub(super) ids: HashSet<i64>,
+    put: Vec<MirroredLease>,
+    gone: Vec<i64>,
+}
+
+impl Duty {
+    /// The granted seconds of the leases here.
+    async fn leases_here(&self, freshness: Freshness) -> Result<HashMap<i64, i64>, Trouble> {
+        let leases = self.now(freshness).await?.0.leases()?;
+        Ok(leases.into_iter().map(|lease| (lease.id.get(), lease.ttl_secs)).collect())
+    }
+
+    pub(super) async fn pull_leases(&self, link: &Link) -> Result<(), Trouble> {
+        let found = self.find_leases(link).await?.0;
+        self.take_leases(found).await
+    }
+
+    /// What differs, and the leases that were here before.
+    async fn find_leases(&self, link: &Link) -> Result<(Found, HashMap<i64, i64>), Trouble> {
+        // First, so that a lease that is granted through a member meanwhile is not taken for gone.
+        let here = self.leases_here(Freshness::Any).await?;
+        link.head().await?;
+        let ids: HashSet<i64> = link.leases().await?.into_iter().collect();
+        let new: Vec<i64> = ids.iter().copied().filter(|id| !here.contains_key(id)).collect();
+        let new: Vec<_> = times(link, stream::iter(new).boxed()).try_collect().await?;
+        let new = new.into_iter().filter(|time| time.granted_ttl > 0);
+        let put = new.map(|time| full(time.id, time.granted_ttl)).collect();
+        let gone = here.keys().copied().filter(|id| !ids.contains(id)).collect();
+        Ok((Found { ids, put, gone }, here))
+    }
+
+    /// The same behind a fence, for all leases, with the time that they have left if
+    /// `none_is_renewed`. `None` if one is ending right now.
+    pub(super) async fn find_last_leases(
+        &self,
+        link: &Link,
+        none_is_renewed: bool,
+    ) -> Result<Option<Found>, Trouble> {
+        let (mut found, mut ttls) = self.find_leases(link).await?;
+        ttls.retain(|id, _| found.ids.contains(id));
+        ttls.extend(found.put.iter().map(|lease| (lease.id, lease.ttl_secs)));
+        let mut all: HashMap<_, _> =
+            ttls.into_iter().map(|(id, ttl)| (id, full(id, ttl))).collect();
+        let ids: Vec<i64> = all.keys().copied().collect();
+        let asked = times(link, stream::iter(ids).take_until(sleep(ASKING_MAX)).boxed());
+        let mut ending = Vec::new();
+        for time in asked.try_collect::<Vec<_>>().await? {
+            let mut lease = full(time.id, time.granted_ttl);
+            if time.ttl < ENDING_SECS {
+                ending.push(time.id);
+            } else if none_is_renewed {
+                // The source rounds down.
+                lease.remaining_secs = time.ttl + 1;
+            }
+            all.insert(time.id, lease);
+        }
+        found.put = all.into_values().collect();
+        Ok((!link.renew(ending).await?.contains(&0)).then_some(found))
+    }
+
+    pub(super) async fn take_leases(&self, found: Found) -> Result<(), Trouble> {
+        self.mirror_leases(found.put, found.gone).await
+    }
+
+    pub(super) async fn mirror_leases(
+        &self,
+        put: Vec<MirroredLease>,
+        gone: Vec<i64>,
+    ) -> Result<(), Trouble> {
+        let (mut put, mut gone) = (put.chunks(LEASES_AT_ONCE), gone.chunks(LEASES_AT_ONCE));
+        loop {
+            let put = put.next().unwrap_or_default().to_vec();
+            let gone = gone.next().unwrap_or_default().to_vec();
+            if put.is_empty() && gone.is_empty() {
+                return Ok(());
+            }
+            self.mirror(Change::Leases(MirroredLeases { put, gone })).await?;
+        }
+    }
+
+    /// Keeps the source's leases from ending by themselves, which would make revisions there that
+    /// are none of ours. Errors are those of the replay, which tells them.
+    pub(super) async fn hold_leases(&self) {
+        let mut due = HashMap::new();
+        loop {
+            if self.hold_once(&mut due).await.is_err() {
+                // It may be another etcd by the time it answers.
+                due.clear();
+            }
+            sleep(HOLD_TURN).await;
+        }
+    }
+
+    /// `due`: when each lease is to be renewed, which is after a quarter of its time.
+    async fn hold_once(&self, due: &mut HashMap<i64, Instant>) -> Result<(), Trouble> {
+        let link = self.source.link().await?;
+        let (now, there) = (Instant::now(), link.leases().await?);
+        *due = there.iter().map(|id| (*id, due.get(id).copied().unwrap_or(now))).collect();
+        let ids: Vec<i64> = there.iter().copied().filter(|id| due[id] <= now).collect();
+        for (id, ttl) in ids.clone().into_iter().zip(link.renew(ids).await?) {
+            due.insert(id, now + Duration::from_secs(ttl.unsigned_abs()) / 4);
+        }
+        if self.progress.borrow().replayed.is_some() {
+            self.push_leases(&link, there).await?;
+        }
+        Ok(())
+    }
+
+    /// Grants at the source what it lacks of our leases, and revokes those of `there` that have
+    /// ended here and have lost their keys there.
+    pub(super) async fn push_leases(&self, link: &Link, there: Vec<i64>) -> Result<(), Trouble> {
+        // After the source's list: if this epoch still lasts, no client has granted one of those.
+        let mut here = self.leases_here(Freshness::Linearizable).await?;
+        let gone: Vec<i64> = there.into_iter().filter(|id| here.remove(id).is_none()).collect();
+        grant(link, here.into_iter().collect()).await?;
+        if gone.is_empty() {
+            return Ok(());
+        }
+        // No revision that is still to be repeated may name them.
+        self.until_replayed(self.head(), HOLD_TURN).await?;
+        let revoke = |id| async move {
+            if !link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
+                return Ok(());
+            }
+            match link.call(LeaseRevokeRequest { id }).await {
+                Err(error) if !error.says("lease not found") => Err(error),
+                Ok(_) | Err(_) => Ok(()),
+            }
+        };
+        Ok(stream::iter(gone).map(Ok).try_for_each_concurrent(CALLS_AT_ONCE, revoke).await?)
+    }
+}
+
+fn full(id: i64, ttl_secs: i64) -> MirroredLease {
+    MirroredLease { id, ttl_secs, remaining_secs: 0 }
+}

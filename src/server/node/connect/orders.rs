@@ -1,0 +1,322 @@
+//! What people order about connected clusters, as the leader carries it out. Each order may be
+//! given again: one that has had its effect finds nothing left to do.
+
+mod steps;
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{
+    duty::Duty,
+    hindrances::{self, Here},
+    posts::{Post, Posts},
+    survey,
+    switch::CATCH_UP_MAX,
+    trouble::Trouble,
+};
+use crate::{
+    connection::{Connections, Rejection},
+    node::{Freshness, space::free_bytes},
+    source::{Link, Source},
+    state_machine,
+};
+use base::{
+    proto::{
+        command::command::Operation,
+        connect::{
+            ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
+            ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
+            Connection, ConnectionRemove, ConnectionSet, Connectivity, Stage, StageSet, Standby,
+            StandbyReport, clusters_asked::Order,
+        },
+        peer::Passed,
+    },
+    types::Format,
+};
+
+/// How long writes are counted for the first report.
+const FIRST_OBSERVED: Duration = Duration::from_secs(1);
+
+/// A client that has written through a standby within this time still uses it.
+const IN_USE: Duration = Duration::from_secs(15);
+
+/// How long a deletion waits for members, and for a source that is to be left in step.
+const DELETION_PATIENCE: Duration = Duration::from_secs(2);
+
+const NAME_BYTES_MAX: usize = 63;
+
+type Done = Result<ClustersResponse, Trouble>;
+
+impl Posts {
+    /// `None` if this member does not lead.
+    pub(super) async fn answer(&self, asked: ClustersAsked) -> Option<ClustersAnswer> {
+        // A new leader has then applied all that its predecessors have ordered.
+        self.parts.reader.reach(Freshness::Linearizable, None).await.ok()?;
+        let done = match asked.order.filter(|_| self.parts.raft.leads())? {
+            Order::Connect(order) => Box::pin(self.connect(order)).await,
+            Order::List(order) => self.list(&order.name, Vec::new()).await,
+            Order::Cutover(order) => Box::pin(self.cutover(order)).await,
+            Order::Rollback(order) => Box::pin(self.rollback(order)).await,
+            Order::Delete(order) => Box::pin(self.delete(order)).await,
+        };
+        match done {
+            Ok(response) => {
+                let response = Some(ClustersResponse { run: self.parts.run, ..response });
+                Some(ClustersAnswer { response, refusal: String::new() })
+            }
+            Err(_) if !self.parts.raft.leads() => None,
+            Err(trouble) => Some(ClustersAnswer { response: None, refusal: trouble.to_string() }),
+        }
+    }
+
+    async fn connect(&self, order: ClustersConnectRequest) -> Done {
+        let ClustersConnectRequest { name, source, standby, read_only, force, dry_run } = order;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+            return Err(Trouble::BadName(name));
+        }
+        let mut connection = Connection { name, source, cluster_id: 0 };
+        let source = Source::new(&connection.source.clone().unwrap_or_default())?;
+        let report = survey::look(&Ok(source.clone()), survey::unseen(&connection)).await;
+        let is_connected = report.connectivity() == Connectivity::Connected;
+        if !is_connected && (standby || !force) {
+            return Err(Trouble::Hindered(report.reason));
+        }
+        connection.cluster_id = report.cluster_id;
+        let known = self.connections().named(&connection.name).map_or(0, |it| it.cluster_id);
+        if !force && ![0, report.cluster_id].contains(&known) {
+            return Err(Trouble::NameTaken(connection.name));
+        }
+        if is_connected && self.is_itself(&source.link().await?, &report).await {
+            return Err(Trouble::Itself);
+        }
+        let report = self.completed(report).await?;
+        if let Some(hindrance) =
+            report.hindrances.first().filter(|_| standby && report.standby.is_none())
+        {
+            return Err(Trouble::Hindered(hindrance.clone()));
+        }
+        let steps = steps::connect(&report, standby, read_only);
+        if dry_run {
+            return Ok(ClustersResponse { clusters: vec![report], steps, ..Default::default() });
+        }
+        self.parts.formats.require(Format::CONNECTS).await?;
+        let set = ConnectionSet { connection: Some(connection), standby, read_only };
+        self.parts.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
+        let observed = Instant::now() + FIRST_OBSERVED;
+        let post = self.post(&report.name).ok_or(Rejection::Changed)?;
+        let name = post.report.send_replace(report).name;
+        sleep_until(observed).await;
+        self.list(&name, Vec::new()).await
+    }
+
+    /// Clusters with the same flags have the same ids, so the process is asked who it is.
+    async fn is_itself(&self, link: &Link, report: &ClusterReport) -> bool {
+        report.cluster_id == self.parts.identity.cluster.0
+            && link
+                .call(ClustersListRequest::default())
+                .await
+                .is_ok_and(|it| it.run == self.parts.run)
+    }
+
+    /// The report of one cluster, or of all.
+    async fn list(&self, name: &str, steps: Vec<String>) -> Done {
+        let posts = if name.is_empty() { self.posts() } else { vec![self.known(name)?] };
+        let mut clusters = Vec::new();
+        for post in posts {
+            clusters.push(self.completed(post.told()).await?);
+        }
+        Ok(ClustersResponse { clusters, steps, ..ClustersResponse::default() })
+    }
+
+    async fn cutover(&self, order: ClustersSwitchRequest) -> Done {
+        let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
+        let (name, duty) = (&order.name, self.standing(&order.name).await?);
+        if !duty.begun.stage().follows() {
+            return self.list(name, vec![steps::unchanged(name, Stage::Moved)]).await;
+        }
+        let (report, link) = self.unhindered(&duty).await?;
+        let checked = duty.check_cutover(&link, Duration::from_millis(order.quiet_ms)).await?;
+        if order.dry_run {
+            return self.list(name, steps::cutover(&report, &self.client_urls())).await;
+        }
+        let switched = duty.cut_over(&link, checked).await?;
+        self.list(name, vec![steps::switched(name, Stage::Moved, &switched)]).await
+    }
+
+    async fn rollback(&self, order: ClustersSwitchRequest) -> Done {
+        let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
+        let (name, duty) = (&order.name, self.standing(&order.name).await?);
+        if duty.begun.stage().follows() {
+            return self.list(name, vec![steps::unchanged(name, Stage::Following)]).await;
+        }
+        let (report, link) = self.unhindered(&duty).await?;
+        duty.check_rollback(&link).await?;
+        if order.dry_run {
+            return self.list(name, steps::rollback(&report)).await;
+        }
+        let switched = duty.roll_back(&link).await?;
+        self.list(name, vec![steps::switched(name, Stage::Following, &switched)]).await
+    }
+
+    async fn delete(&self, order: ClustersDeleteRequest) -> Done {
+        let name = &order.name;
+        self.known(name)?;
+        let is_held = self.connections().standby.name == *name;
+        let _switching =
+            is_held.then(|| self.switching.try_lock().map_err(|_| Trouble::Busy)).transpose()?;
+        let standby = if is_held { self.unfenced().await? } else { Default::default() };
+        let leaves_raised = match (standby.stage(), self.duty(name)) {
+            (Stage::Following, Some(duty)) => may_leave(&duty, order.force).await?,
+            (Stage::Moved, Some(duty)) => {
+                // A source that does not answer is whole too, at an earlier revision.
+                let _ = duty.until_replayed(duty.head(), DELETION_PATIENCE).await;
+                false
+            }
+            _ => standby.leaves_raised,
+        };
+        let steps = steps::delete(name, standby.stage(), leaves_raised);
+        if order.dry_run {
+            return self.list(name, steps).await;
+        }
+        match standby.stage() {
+            Stage::Watched | Stage::Moved => {
+                let remove = Operation::ConnectionRemove(ConnectionRemove { name: name.clone() });
+                self.parts.proposer.command(remove).await?;
+            }
+            Stage::Leaving => {}
+            _ => {
+                let (version, to) = (standby.version, Stage::Leaving.into());
+                self.parts.set_stage(StageSet { version, to, revision: 0, leaves_raised }).await?;
+            }
+        }
+        let (mut connections, mut leadership) =
+            (self.parts.connections.clone(), self.parts.raft.leadership());
+        let own = self.parts.identity.member;
+        tokio::select! {
+            _ = connections.wait_for(|now| now.named(name).is_none()) => {}
+            _ = leadership.wait_for(|now| now.leader != Some(own)) => {
+                return Err(Rejection::Changed.into());
+            }
+        }
+        Ok(ClustersResponse { steps, ..ClustersResponse::default() })
+    }
+
+    /// The stage, without a fence that an earlier order has left.
+    async fn unfenced(&self) -> Result<Standby, Trouble> {
+        let standby = self.connections().standby.clone();
+        if let Some(to) = standby.stage().unfenced() {
+            let set = StageSet { version: standby.version, to: to.into(), ..Default::default() };
+            self.parts.set_stage(set).await?;
+        }
+        Ok(self.connections().standby.clone())
+    }
+
+    /// The duty for a connection that can be switched.
+    async fn standing(&self, name: &str) -> Result<Duty, Trouble> {
+        self.known(name)?;
+        let duty = self.duty(name).ok_or_else(|| Trouble::NoStandby(name.to_owned()))?;
+        match self.unfenced().await?.stage() {
+            Stage::Copying => Err(Rejection::Copying.into()),
+            Stage::Leaving => Err(Rejection::Changed.into()),
+            _ => Ok(duty),
+        }
+    }
+
+    /// A new report and a link, unless something stands in the way of a switch.
+    async fn unhindered(&self, duty: &Duty) -> Result<(ClusterReport, Link), Trouble> {
+        let post = self.known(&duty.begun.name)?;
+        post.look().await;
+        let report = self.completed(post.told()).await?;
+        let reason = Some(&report.reason).filter(|reason| !reason.is_empty());
+        match reason.or(report.hindrances.first()) {
+            Some(hindrance) => Err(Trouble::Hindered(hindrance.clone())),
+            None => Ok((report, duty.source.link().await?)),
+        }
+    }
+
+    /// Adds what depends on this cluster.
+    pub(super) async fn completed(
+        &self,
+        mut report: ClusterReport,
+    ) -> Result<ClusterReport, Trouble> {
+        let view = self.parts.reader.view(Freshness::Any).await?;
+        let (standby, mut here) = (view.standby()?, Here::default());
+        if standby.name == report.name {
+            let head = view.keys().revision().get();
+            let mut told = StandbyReport {
+                stage: standby.stage,
+                read_only: standby.read_only,
+                revision: head,
+                apart: standby.apart.clone(),
+                ..StandbyReport::default()
+            };
+            if let Some(duty) = self.duty(&report.name) {
+                let progress = duty.progress.borrow();
+                let seen = progress.looks.back().map_or(report.revision, |(_, seen)| *seen);
+                told.lag = match standby.stage().follows() {
+                    true => seen.max(report.revision) - head,
+                    false => head - progress.replayed.unwrap_or(seen),
+                }
+                .max(0);
+                (told.compared_revision, told.compared_at) = progress.compared;
+                (told.received_bytes, told.copied_bytes) =
+                    (progress.received_bytes, progress.copied_bytes);
+                (told.trouble, here.copies) = (progress.trouble.clone(), progress.copies);
+            }
+            report.standby = Some(told);
+        } else {
+            here.taken = match standby.stage() {
+                Stage::Watched => {
+                    state_machine::has_data(view.keys().snapshot())?.then_some(Rejection::OwnData)
+                }
+                _ => Some(Rejection::OtherStandby(standby.name.clone())),
+            };
+            here.free_bytes = self.parts.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
+            here.quota_bytes = u64::try_from(self.parts.settings.quota_backend_bytes).ok();
+        }
+        report.hindrances = hindrances::find(&report, &here);
+        if standby.name == report.name && !standby.apart.is_empty() {
+            report.hindrances.insert(0, steps::apart(&standby));
+        }
+        Ok(report)
+    }
+
+    fn known(&self, name: &str) -> Result<Arc<Post>, Trouble> {
+        self.post(name).ok_or_else(|| Trouble::Unknown(name.to_owned()))
+    }
+
+    fn connections(&self) -> Arc<Connections> {
+        self.parts.connections.borrow().clone()
+    }
+
+    fn client_urls(&self) -> Vec<String> {
+        let members = self.parts.members.borrow();
+        members.rows.iter().flat_map(|row| row.member.client_ur_ls.clone()).collect()
+    }
+}
+
+/// Whether a standby may become a cluster of its own, and then whether it needs a raised revision.
+async fn may_leave(duty: &Duty, force: bool) -> Result<bool, Trouble> {
+    let level = async {
+        let apart = duty.now(Freshness::Any).await?.1.apart;
+        if !apart.is_empty() {
+            return Err(Trouble::Apart(apart));
+        }
+        duty.reach(duty.source.link().await?.head().await?.revision, CATCH_UP_MAX).await
+    };
+    let level = timeout(CATCH_UP_MAX, level).await;
+    match level.unwrap_or_else(|_| Err(duty.behind("this standby", CATCH_UP_MAX))) {
+        Err(_) if force => return Ok(true),
+        Err(trouble) => return Err(Trouble::Unconfirmed(trouble.to_string())),
+        Ok(()) if force => return Ok(false),
+        Ok(()) => {}
+    }
+    let old = duty.progress.borrow().looks.iter().rfind(|(at, _)| at.elapsed() >= IN_USE).copied();
+    let after = old.map_or(duty.begun.moved_at, |(_, revision)| revision);
+    match duty.passed(Passed { version: 0, after }, DELETION_PATIENCE).await.revisions.is_empty() {
+        true => Ok(false),
+        false => Err(Trouble::InUse(duty.begun.name.clone())),
+    }
+}

@@ -1,0 +1,93 @@
+//! The time of leases, from the side that keeps it.
+
+use tokio::time::{Instant, sleep};
+
+use super::{Passage, RETRY, Ticket, Way, refused};
+use crate::{
+    connection::Rejection as Refused,
+    node::{Error, Freshness, TimeToLive},
+    source::{self, Link},
+    state_machine::View,
+};
+use base::{
+    proto::{connect::Stage, etcdserverpb::LeaseTimeToLiveRequest},
+    types::LeaseId,
+};
+
+impl Passage {
+    /// As [`Leases::keep_alive`](crate::node::Leases::keep_alive).
+    pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+        let there = |link: Link, read_only| async move {
+            if read_only {
+                return Err(refused(Refused::ReadOnly));
+            }
+            // A stream does not log in again by itself.
+            link.head().await?;
+            Ok(link.renew(vec![id.get()]).await?.pop().filter(|ttl| *ttl > 0))
+        };
+        self.ask(|| self.parts().leases.keep_alive(id), there).await
+    }
+
+    /// As [`Leases::time_to_live`](crate::node::Leases::time_to_live).
+    pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
+        let there = |link: Link, _| async move {
+            let time = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
+            let left = TimeToLive { remaining_secs: time.ttl, granted_secs: time.granted_ttl };
+            Ok((time.granted_ttl > 0).then_some(left))
+        };
+        self.ask(|| self.parts().leases.time_to_live(id), there).await
+    }
+
+    /// As [`Leases::list`](crate::node::Leases::list).
+    pub async fn leases(&self) -> Result<(View, Vec<LeaseId>), Error> {
+        let there = |link: Link, _| async move {
+            link.head().await?;
+            let ids = link.leases().await?.into_iter().filter_map(LeaseId::from_wire).collect();
+            Ok((self.parts().reader.view(Freshness::Any).await?, ids))
+        };
+        self.ask(|| self.parts().leases.list(), there).await
+    }
+
+    /// For what may be asked twice: an answer counts only if its side has kept the time until then.
+    /// `there` is also told whether the standby is read-only.
+    async fn ask<T, Here, There>(
+        &self,
+        here: impl Fn() -> Here,
+        there: impl Fn(Link, bool) -> There,
+    ) -> Result<T, Error>
+    where
+        Here: Future<Output = Result<T, Error>>,
+        There: Future<Output = Result<T, Error>>,
+    {
+        if self.stage() == Stage::Watched {
+            return here().await;
+        }
+        let deadline = self.deadline();
+        let asking = async {
+            loop {
+                let Ticket { link, epoch, read_only, _at_source } = match self.way(deadline).await?
+                {
+                    Way::There(ticket) => ticket,
+                    Way::Here(version) => tokio::select! {
+                        answer = here() => return answer,
+                        () = self.until(|now| now.version != version) => continue,
+                    },
+                };
+                match there(link, read_only).await {
+                    Err(Error::Source(source::Error::Unsent(_) | source::Error::Lost(_)))
+                        if Instant::now() < deadline => {}
+                    answer => {
+                        let view = self.parts().reader.view(Freshness::Linearizable).await?;
+                        if view.standby()?.epoch == epoch {
+                            return answer;
+                        }
+                    }
+                }
+                drop(_at_source);
+                sleep(RETRY).await;
+            }
+        };
+        // Boxed: it is large and rare.
+        Box::pin(asking).await
+    }
+}

@@ -1,0 +1,156 @@
+//! Changing the side that takes the writes.
+//!
+//! All that takes long is checked first. Then comes the fence: writes wait until both sides have
+//! the same last revision and leases, and one command changes sides. If anything fails behind the
+//! fence, it is lifted, by this leader or the next, and writes go where they went before.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+use super::{Parts, compare::Verdict, duty::Duty, trouble::Trouble};
+use crate::{node::Freshness, source::Link};
+use base::proto::{
+    command::command::Operation,
+    connect::{Stage, StageSet},
+    peer::Passed,
+};
+
+/// How long writes may wait. Well below the time after which they would fail.
+const FENCE_MAX: Duration = Duration::from_secs(4);
+
+/// How long a member may take to end the writes that it has passed on.
+const DRAIN_MAX: Duration = Duration::from_millis(1500);
+
+/// How long the side that follows may take to catch up before a switch.
+pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
+
+/// Comparisons that may come to no verdict: a compaction has come in between.
+const COMPARISONS_MAX: usize = 3;
+
+/// Pause while a lease is ending at the source.
+const SETTLING: Duration = Duration::from_millis(10);
+
+/// A switch that has happened.
+pub(super) struct Switched {
+    /// The last revision that the other side has made.
+    pub(super) revision: i64,
+    pub(super) waited: Duration,
+}
+
+impl Parts {
+    pub(super) async fn set_stage(&self, set: StageSet) -> Result<(), Trouble> {
+        self.proposer.command(Operation::StageSet(set)).await?;
+        Ok(())
+    }
+}
+
+impl Duty {
+    /// Whether a cutover could happen now. Returns the last revision that is known to have come
+    /// through this cluster.
+    pub(super) async fn check_cutover(&self, link: &Link, quiet: Duration) -> Result<i64, Trouble> {
+        self.reach(link.head().await?.revision, CATCH_UP_MAX).await?;
+        self.require_same(link).await?;
+        if self.has_same_users(link).await? != Some(true) {
+            self.copy_users(link).await?;
+        }
+        let after = self.revision_ago(quiet).await?;
+        let last = self.head();
+        let known = self.passed(Passed { version: 0, after }, DRAIN_MAX).await;
+        let leases = link.leases().await?.into_iter().collect();
+        self.refuse_strangers((after, last), known, leases).await?;
+        Ok(last)
+    }
+
+    /// `checked` is what [`Duty::check_cutover`] has returned.
+    pub(super) async fn cut_over(&self, link: &Link, checked: i64) -> Result<Switched, Trouble> {
+        let level = |version| async move {
+            let known = self.passed(Passed { version, after: checked }, DRAIN_MAX).await;
+            let (last, leases) = loop {
+                let before = link.head().await?.revision;
+                let leases = self.find_last_leases(link, known.silent.is_none()).await?;
+                let (last, users) = tokio::join!(link.head(), self.has_same_users(link));
+                if users? == Some(false) {
+                    return Err(Trouble::UsersChange);
+                }
+                match (last?.revision, leases) {
+                    (last, Some(leases)) if last == before => break (last, leases),
+                    _ => sleep(SETTLING).await,
+                }
+            };
+            self.reach(last, FENCE_MAX).await?;
+            self.refuse_strangers((checked, last), known, leases.ids.clone()).await?;
+            self.take_leases(leases).await?;
+            Ok(last)
+        };
+        self.switch((Stage::Fenced, Stage::Moved), level).await
+    }
+
+    /// Whether a rollback could happen now.
+    pub(super) async fn check_rollback(&self, link: &Link) -> Result<(), Trouble> {
+        self.until_replayed(self.head(), CATCH_UP_MAX).await?;
+        self.push_users(link).await?;
+        self.require_same(link).await?;
+        // So that little is left for the time in which writes wait.
+        self.until_replayed(self.head(), CATCH_UP_MAX).await
+    }
+
+    pub(super) async fn roll_back(&self, link: &Link) -> Result<Switched, Trouble> {
+        let level = |_| async move {
+            let (view, _) = self.now(Freshness::Any).await?;
+            let (last, users) = (view.keys().revision().get(), view.auth()?);
+            drop(view);
+            if !self.are_pushed(users) {
+                return Err(Trouble::UsersChange);
+            }
+            self.until_replayed(last, FENCE_MAX).await?;
+            link.head().await?;
+            let there = link.leases().await?;
+            // A holder may have been told the full time just before the fence.
+            link.renew(there.clone()).await?;
+            self.push_leases(link, there).await?;
+            self.push_floor(link, last).await?;
+            match link.head().await?.revision == last {
+                true => Ok(last),
+                false => Err(Trouble::Uncompared),
+            }
+        };
+        self.switch((Stage::FencedBack, Stage::Following), level).await
+    }
+
+    async fn require_same(&self, link: &Link) -> Result<(), Trouble> {
+        for _ in 0..COMPARISONS_MAX {
+            if !self.begun.stage().follows() {
+                self.push_floor(link, link.head().await?.revision).await?;
+            }
+            if self.compare(link, None).await? == Verdict::Same {
+                return Ok(());
+            }
+        }
+        Err(Trouble::Uncompared)
+    }
+
+    /// `level` is given the version of the fence, and returns the last revision of both sides. A
+    /// fence that is left is lifted by whoever keeps the posts.
+    async fn switch<F: Future<Output = Result<i64, Trouble>>>(
+        &self,
+        (fence, to): (Stage, Stage),
+        level: impl FnOnce(u64) -> F,
+    ) -> Result<Switched, Trouble> {
+        let begun = Instant::now();
+        let version = self.now(Freshness::Any).await?.1.version;
+        self.parts.set_stage(StageSet { version, to: fence.into(), ..Default::default() }).await?;
+        let version = self.now(Freshness::Any).await?.1.version;
+        let revision = timeout(FENCE_MAX, Box::pin(level(version))).await;
+        let revision = revision.map_err(|_| Trouble::Slow(FENCE_MAX))??;
+        let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
+        self.parts.set_stage(set).await?;
+        let (name, waited) = (&self.begun.name, begun.elapsed());
+        match to {
+            Stage::Moved => info!(name, revision, ?waited, "took over from a connected cluster"),
+            _ => info!(name, revision, ?waited, "gave the writes back to a connected cluster"),
+        }
+        Ok(Switched { revision, waited })
+    }
+}

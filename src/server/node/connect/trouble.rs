@@ -1,0 +1,99 @@
+//! Why the work of a connection does not go on, or an order about it is refused, in one sentence.
+
+use std::{io, time::Duration};
+
+use crate::{connection, exchange, mvcc, node::Error, source, state_machine::Rejection, storage};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Trouble {
+    #[error("{0}")]
+    Source(#[from] source::Error),
+    #[error("{0}")]
+    Here(Error),
+    #[error("{0}")]
+    Connection(#[from] connection::Rejection),
+    #[error("this Orrery has an alarm, and takes no more data; see etcdctl alarm list")]
+    Alarm,
+    #[error("cannot receive a snapshot: {0}")]
+    Disk(#[from] io::Error),
+    #[error("cannot read the source's snapshot: {0}")]
+    Snapshot(#[from] exchange::Error),
+    #[error("the source has sent a snapshot that is older than the copy")]
+    OldSnapshot,
+    /// The watch can't tell what is missing, so a snapshot must.
+    #[error("the source has compacted revisions that are missing here")]
+    Gap,
+    /// The two have different histories.
+    #[error("{0}")]
+    Apart(String),
+    #[error("the two sides could not be compared; try again")]
+    Uncompared,
+    #[error("{0} has not caught up within {1:?}{2}")]
+    Behind(&'static str, Duration, String),
+    #[error("users or roles are being changed; try again")]
+    UsersChange,
+    #[error(
+        "users or roles have changed since the cutover, and etcd 3.4 cannot be told passwords by their hashes"
+    )]
+    UsersUntold,
+    #[error("{0}")]
+    Hindered(String),
+    #[error("{0}")]
+    Strangers(String),
+    #[error(
+        "member {0} of this cluster does not answer, so it is not known what was written through it"
+    )]
+    Silent(String),
+    #[error("the switch was given up after {0:?}, and writes go where they went before")]
+    Slow(Duration),
+    #[error("{0:?} is no name: use up to 63 letters, digits, dots, hyphens and underscores")]
+    BadName(String),
+    #[error("no cluster is connected as {0}")]
+    Unknown(String),
+    #[error(
+        "{0} is the name of another cluster; delete that connection, or replace it with --force"
+    )]
+    NameTaken(String),
+    #[error("these endpoints are this cluster's own")]
+    Itself,
+    #[error("{0} is only watched over; connect it with --standby first")]
+    NoStandby(String),
+    #[error("another order about this connection is under way")]
+    Busy,
+    #[error("all members of this Orrery must be running, and of a release that connects clusters")]
+    OldMembers,
+    #[error(
+        "clients write to {0} through this standby; cut over, point them back at the source, or use --force"
+    )]
+    InUse(String),
+    #[error(
+        "the standby may lack the source's last writes ({0}); with --force it goes on alone, at a raised revision"
+    )]
+    Unconfirmed(String),
+}
+
+impl From<Error> for Trouble {
+    fn from(error: Error) -> Trouble {
+        match error {
+            Error::Rejected(Rejection::NoSpace | Rejection::Corrupt) => Trouble::Alarm,
+            Error::Rejected(Rejection::Connection(differs @ connection::Rejection::Differs(_))) => {
+                Trouble::Apart(differs.to_string())
+            }
+            Error::Rejected(Rejection::Connection(rejection)) => Trouble::Connection(rejection),
+            Error::UnknownToSome => Trouble::OldMembers,
+            error => Trouble::Here(error),
+        }
+    }
+}
+
+impl From<storage::Error> for Trouble {
+    fn from(error: storage::Error) -> Trouble {
+        Trouble::Here(error.into())
+    }
+}
+
+impl From<mvcc::Error> for Trouble {
+    fn from(error: mvcc::Error) -> Trouble {
+        Trouble::Here(error.into())
+    }
+}

@@ -1,0 +1,221 @@
+//! Putting the handles of a member together.
+
+use std::time::Duration;
+
+use futures::{FutureExt, future::BoxFuture};
+use tokio::sync::watch;
+
+use crate::{
+    node::{
+        Ended, Node, Options,
+        connect::{self, Clusters, Desk, Passage, PassageParts},
+        credentials::{self, Credentials},
+        leader::{
+            formats::FormatKeeper, keeper::LeaseKeeper, placement::Placement, timing::Timekeeper,
+            versions::VersionKeeper,
+        },
+        members::{ask::Leader, programs::Programs},
+        orders::{
+            downgrades::Downgrades, membership::Membership, regions::Regions, survivors::Survivors,
+        },
+        requests::{
+            leases::Leases, propose::Proposer, read::Reader, replies::Replies, status::StatusHandle,
+        },
+        space::Space,
+        start_up::{answer::Answers, told::Told},
+        state::saver::Saver,
+    },
+    raft::Raft,
+    storage::Storage,
+    watch::WatchHub,
+};
+
+/// The handles of a member, with the work behind them.
+pub(super) struct Handles {
+    pub(super) node: Node,
+    pub(super) keeper: LeaseKeeper,
+    pub(super) answers: Answers,
+    pub(super) placement: Placement,
+    pub(super) leader: Leader,
+    pub(super) timekeeper: Timekeeper,
+    /// Serves proposals, reads, renewals and connections, and keeps the versions up to date.
+    pub(super) work: Vec<BoxFuture<'static, ()>>,
+}
+
+impl Handles {
+    pub(super) fn new(
+        options: &Options,
+        raft: &Raft,
+        storage: &Storage,
+        (watch, end): (WatchHub, watch::Sender<Option<Ended>>),
+        replies: Replies,
+        told: &Told,
+    ) -> Handles {
+        let timeout = options.request_timeout;
+        let keeper = LeaseKeeper::new(raft.clone(), told.members.clone(), told.connections.clone());
+        let placement = Placement::new(options, raft, &told.members, &told.account);
+        let timekeeper = Timekeeper::new(options.timing, raft, &told.members, &placement);
+        let survivors = Survivors::new(raft, storage, &told.members, options.labels.role(), end);
+        let programs = Programs::new(raft, &options.version, &options.formats, options.epoch);
+        let ((desk, inbox), hashes) = (Desk::new(), told.hashes.clone());
+        let (regions, asked) =
+            ((placement.clone(), timekeeper.clone(), survivors.clone()), (programs.clone(), desk));
+        let answers = Answers::new(raft.clone(), keeper.clone(), hashes, regions, asked);
+        let leader = Leader::new(raft.clone(), answers.to_itself());
+        let (members, limits) = (told.members.clone(), (options.settings, timeout, options.seed));
+        let (proposer, proposing) =
+            Proposer::new(raft.clone(), leader.clone(), replies, members, limits);
+        let (state, kept) =
+            ((storage.clone(), watch.clone()), (told.compactions.clone(), told.hashes.clone()));
+        let (reader, reading) = Reader::new(raft.clone(), leader.clone(), state, kept, timeout);
+        let credentials = credentials(options, raft, storage, told, (&proposer, &reader));
+        let membership = membership(options, raft, &leader, (&proposer, &reader));
+        let versions = versions(options, raft, told, (&proposer, &programs));
+        let downgrades = Downgrades { proposer: proposer.clone(), reader: reader.clone() };
+        let space = space(options, storage, told, (&proposer, &reader));
+        let (leases, renewing) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
+        let (passage, passing) =
+            passage(raft, told, (&proposer, &reader), (&leases, &credentials), timeout);
+        let formats =
+            FormatKeeper { proposer: proposer.clone(), members: told.members.clone(), programs };
+        let node = Node {
+            formats,
+            clusters: Clusters { raft: raft.clone(), leader: leader.clone() },
+            passage,
+            identity: options.identity,
+            labels: options.labels.clone(),
+            settings: options.settings,
+            proposer,
+            reader,
+            watch,
+            leases,
+            regions: Regions::new(&credentials, &membership, &placement),
+            survivors,
+            membership,
+            downgrades,
+            saver: Saver::new(storage.clone(), options.state_dir.clone()),
+            status: status(options, raft, storage, told),
+            space,
+            credentials,
+        };
+        let connected = connect::run(connected(options, raft, told, &node), inbox).boxed();
+        let serving = [proposing.boxed(), reading.boxed(), renewing.boxed(), passing];
+        let work = serving.into_iter().chain([versions, connected]).collect();
+        Handles { node, keeper, answers, placement, leader, timekeeper, work }
+    }
+}
+
+fn passage(
+    raft: &Raft,
+    told: &Told,
+    (proposer, reader): (&Proposer, &Reader),
+    (leases, credentials): (&Leases, &Credentials),
+    timeout: Duration,
+) -> (Passage, BoxFuture<'static, ()>) {
+    let (passage, passing) = Passage::new(PassageParts {
+        raft: raft.clone(),
+        proposer: proposer.clone(),
+        reader: reader.clone(),
+        leases: leases.clone(),
+        credentials: credentials.clone(),
+        connections: told.connections.clone(),
+        timeout,
+    });
+    (passage, passing.boxed())
+}
+
+fn connected(options: &Options, raft: &Raft, told: &Told, node: &Node) -> connect::Parts {
+    connect::Parts {
+        identity: options.identity,
+        run: options.epoch,
+        settings: options.settings,
+        dir: options.state_dir.clone(),
+        raft: raft.clone(),
+        proposer: node.proposer.clone(),
+        reader: node.reader.clone(),
+        hub: node.watch.clone(),
+        space: node.space.clone(),
+        formats: node.formats.clone(),
+        passage: node.passage.clone(),
+        members: told.members.clone(),
+        connections: told.connections.clone(),
+    }
+}
+
+fn membership(
+    options: &Options,
+    raft: &Raft,
+    leader: &Leader,
+    (proposer, reader): (&Proposer, &Reader),
+) -> Membership {
+    Membership {
+        identity: options.identity,
+        raft: raft.clone(),
+        leader: leader.clone(),
+        proposer: proposer.clone(),
+        reader: reader.clone(),
+        settings: options.settings,
+        timeout: options.request_timeout,
+    }
+}
+
+fn status(options: &Options, raft: &Raft, storage: &Storage, told: &Told) -> StatusHandle {
+    let lists = (told.members.clone(), told.alarms.clone());
+    StatusHandle::new(options, raft.clone(), storage.clone(), lists)
+}
+
+/// What the members agree on about their releases.
+fn versions(
+    options: &Options,
+    raft: &Raft,
+    told: &Told,
+    (proposer, programs): (&Proposer, &Programs),
+) -> BoxFuture<'static, ()> {
+    let versions = VersionKeeper {
+        raft: raft.clone(),
+        proposer: proposer.clone(),
+        members: told.members.clone(),
+        identity: options.identity,
+        programs: programs.clone(),
+        server: options.version.clone(),
+        settings: options.settings,
+    };
+    versions.run().boxed()
+}
+
+fn space(
+    options: &Options,
+    storage: &Storage,
+    told: &Told,
+    (proposer, reader): (&Proposer, &Reader),
+) -> Space {
+    Space::new(
+        options.identity,
+        storage.clone(),
+        proposer.clone(),
+        reader.clone(),
+        told.alarms.clone(),
+        (options.settings, options.places.clone()),
+    )
+}
+
+fn credentials(
+    options: &Options,
+    raft: &Raft,
+    storage: &Storage,
+    told: &Told,
+    (proposer, reader): (&Proposer, &Reader),
+) -> Credentials {
+    Credentials::new(credentials::Parts {
+        options: options.credentials.clone(),
+        tokens: told.authority.tokens.clone(),
+        in_force: told.authority.in_force.clone(),
+        storage: storage.clone(),
+        raft: raft.clone(),
+        proposer: proposer.clone(),
+        reader: reader.clone(),
+        timeout: options.request_timeout,
+        members: told.members.clone(),
+        own: (options.identity.member, options.incarnation),
+    })
+}

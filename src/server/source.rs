@@ -1,0 +1,111 @@
+//! A client of another cluster, etcd or Orrery: the source of a connection.
+
+mod calls;
+mod dial;
+mod link;
+mod snapshot;
+
+use std::{sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::{sync::Mutex, time::Instant};
+
+pub(crate) use calls::{Events, everything};
+pub(crate) use link::Link;
+
+use base::proto::connect;
+
+/// How long a search in vain answers for those who would search again.
+const FAILURE_KEPT: Duration = Duration::from_millis(100);
+
+/// The endpoints of a source. Clones share their connections.
+#[derive(Clone)]
+pub(crate) struct Source {
+    links: Arc<[Link]>,
+    /// Locked by whoever searches for an endpoint that works.
+    failed: Arc<Mutex<Option<(Instant, Error)>>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// What the connection was given can't be used, or is not enough.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request has had no effect.
+    #[error("{0}")]
+    Unsent(String),
+    /// No answer came; the request may have had its effect.
+    #[error("{0}")]
+    Lost(String),
+    /// The source's own answer, with its gRPC code.
+    #[error("{message}")]
+    Refused { code: i32, message: String },
+}
+
+impl Error {
+    /// Whether the source has refused with a text that has these words.
+    pub(crate) fn says(&self, words: &str) -> bool {
+        matches!(self, Error::Refused { message, .. } if message.contains(words))
+    }
+
+    pub(crate) fn is_compacted(&self) -> bool {
+        self.says("required revision has been compacted")
+    }
+
+    /// Whether the source is too old for the call.
+    pub(crate) fn is_unimplemented(&self) -> bool {
+        matches!(self, Error::Refused { code, .. } if *code == tonic::Code::Unimplemented as i32)
+    }
+}
+
+impl Source {
+    /// Connects to nothing yet.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`].
+    pub(crate) fn new(source: &connect::Source) -> Result<Source, Error> {
+        let (dialler, login) = (Arc::new(dial::Dialler::new(source)?), link::Login::new(source));
+        let links = source.endpoints.iter().map(|url| Link::new(url, &dialler, &login));
+        let links: Arc<[Link]> = links.collect::<Result<_, _>>()?;
+        if links.is_empty() {
+            return Err(Error::Invalid("the connection has no endpoints".to_owned()));
+        }
+        Ok(Source { links, failed: Arc::default() })
+    }
+
+    /// One for each endpoint.
+    pub(crate) fn links(&self) -> &[Link] {
+        &self.links
+    }
+
+    /// The endpoint that has worked last; if it has failed since, the first that answers with a
+    /// quorum behind it.
+    ///
+    /// # Errors
+    /// [`Error::Unsent`] with what is wrong at each.
+    pub(crate) async fn link(&self) -> Result<Link, Error> {
+        let chosen = || self.links.iter().find(|link| link.is_chosen()).cloned();
+        if let Some(link) = chosen() {
+            return Ok(link);
+        }
+        let mut failed = self.failed.lock().await;
+        if let Some(link) = chosen() {
+            return Ok(link);
+        }
+        if let Some((_, error)) = failed.as_ref().filter(|(at, _)| at.elapsed() < FAILURE_KEPT) {
+            return Err(error.clone());
+        }
+        let mut probes: FuturesUnordered<_> = self.links.iter().map(Link::probe).collect();
+        let mut reasons = Vec::new();
+        while let Some(probed) = probes.next().await {
+            match probed {
+                Ok(link) => return Ok(link.clone()),
+                Err(reason) => reasons.push(reason),
+            }
+        }
+        reasons.sort();
+        let error = Error::Unsent(reasons.join("; "));
+        *failed = Some((Instant::now(), error.clone()));
+        Err(error)
+    }
+}

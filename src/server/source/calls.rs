@@ -1,0 +1,164 @@
+//! What is asked of a source.
+
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use prost::Message;
+use tonic::Streaming;
+
+use super::{Error, Link};
+use base::proto::{
+    connect::{ClustersListRequest, ClustersResponse},
+    etcdserverpb::{
+        self as etcd, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+        RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+        watch_request::RequestUnion,
+    },
+};
+
+/// How long the next answer of a stream may take where one is due.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request with one answer.
+pub(crate) trait Call: Message + Clone + 'static {
+    const PATH: &'static str;
+    type Answer: Message + Default + 'static;
+}
+
+macro_rules! calls {
+    ($($path:literal: $request:ident => $answer:ident;)*) => {$(
+        impl Call for etcd::$request {
+            const PATH: &'static str = concat!("/etcdserverpb.", $path);
+            type Answer = etcd::$answer;
+        }
+    )*};
+}
+
+calls! {
+    "KV/Range": RangeRequest => RangeResponse;
+    "KV/Put": PutRequest => PutResponse;
+    "KV/DeleteRange": DeleteRangeRequest => DeleteRangeResponse;
+    "KV/Txn": TxnRequest => TxnResponse;
+    "KV/Compact": CompactionRequest => CompactionResponse;
+    "Lease/LeaseGrant": LeaseGrantRequest => LeaseGrantResponse;
+    "Lease/LeaseRevoke": LeaseRevokeRequest => LeaseRevokeResponse;
+    "Lease/LeaseTimeToLive": LeaseTimeToLiveRequest => LeaseTimeToLiveResponse;
+    "Lease/LeaseLeases": LeaseLeasesRequest => LeaseLeasesResponse;
+    "Cluster/MemberList": MemberListRequest => MemberListResponse;
+    "Maintenance/Status": StatusRequest => StatusResponse;
+    "Maintenance/HashKV": HashKvRequest => HashKvResponse;
+    "Auth/Authenticate": AuthenticateRequest => AuthenticateResponse;
+    "Auth/AuthStatus": AuthStatusRequest => AuthStatusResponse;
+    "Auth/AuthEnable": AuthEnableRequest => AuthEnableResponse;
+    "Auth/AuthDisable": AuthDisableRequest => AuthDisableResponse;
+    "Auth/UserList": AuthUserListRequest => AuthUserListResponse;
+    "Auth/UserGet": AuthUserGetRequest => AuthUserGetResponse;
+    "Auth/UserAdd": AuthUserAddRequest => AuthUserAddResponse;
+    "Auth/UserDelete": AuthUserDeleteRequest => AuthUserDeleteResponse;
+    "Auth/UserChangePassword": AuthUserChangePasswordRequest => AuthUserChangePasswordResponse;
+    "Auth/UserGrantRole": AuthUserGrantRoleRequest => AuthUserGrantRoleResponse;
+    "Auth/UserRevokeRole": AuthUserRevokeRoleRequest => AuthUserRevokeRoleResponse;
+    "Auth/RoleList": AuthRoleListRequest => AuthRoleListResponse;
+    "Auth/RoleGet": AuthRoleGetRequest => AuthRoleGetResponse;
+    "Auth/RoleAdd": AuthRoleAddRequest => AuthRoleAddResponse;
+    "Auth/RoleDelete": AuthRoleDeleteRequest => AuthRoleDeleteResponse;
+    "Auth/RoleGrantPermission": AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse;
+    "Auth/RoleRevokePermission": AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse;
+}
+
+impl Call for ClustersListRequest {
+    const PATH: &'static str = "/orrery.Clusters/List";
+    type Answer = ClustersResponse;
+}
+
+/// One watcher at a source.
+pub(crate) struct Events {
+    link: Link,
+    responses: Streaming<WatchResponse>,
+}
+
+/// A watcher of all keys from a revision on; 0 stands for the next.
+pub(crate) fn everything(start_revision: i64) -> WatchCreateRequest {
+    let (key, range_end) = ("\0".into(), "\0".into());
+    WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
+}
+
+impl Link {
+    /// The source's id and newest revision. Afterwards this endpoint's member has applied all that
+    /// was acknowledged before the call.
+    pub(crate) async fn head(&self) -> Result<ResponseHeader, Error> {
+        Ok(self.call(smallest_key()).await?.header.unwrap_or_default())
+    }
+
+    /// The source's compaction floor, if it is above a revision that the source has had.
+    pub(crate) async fn floor_above(&self, revision: i64) -> Result<Option<i64>, Error> {
+        match self.call(RangeRequest { revision, serializable: true, ..smallest_key() }).await {
+            Err(error) if error.is_compacted() => {}
+            other => return other.map(|_| None),
+        }
+        // Only a watch is told where the floor is.
+        let create = WatchCreateRequest { range_end: "".into(), ..everything(revision) };
+        let mut events = self.watch(create).await?;
+        let told = async {
+            loop {
+                if let floor @ 1.. = events.next().await?.compact_revision {
+                    return Ok(Some(floor));
+                }
+            }
+        };
+        self.within(ANSWER_TIMEOUT, told).await
+    }
+
+    pub(crate) async fn watch(&self, create: WatchCreateRequest) -> Result<Events, Error> {
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests = stream::iter([create]).chain(stream::pending());
+        let opened = self.open("/etcdserverpb.Watch/Watch", requests);
+        Ok(Events { link: self.clone(), responses: self.within(ANSWER_TIMEOUT, opened).await? })
+    }
+
+    /// All leases, the next to end first, as this endpoint's member has them.
+    pub(crate) async fn leases(&self) -> Result<Vec<i64>, Error> {
+        let listed = self.call(LeaseLeasesRequest {}).await?;
+        Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
+    }
+
+    /// Renews leases, and returns the seconds of each: 0 for one that has ended.
+    pub(crate) async fn renew(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
+        let (count, mut ttls) = (ids.len(), Vec::new());
+        if count == 0 {
+            return Ok(ttls);
+        }
+        let requests = stream::iter(ids).map(|id| LeaseKeepAliveRequest { id });
+        let opened = self.open("/etcdserverpb.Lease/LeaseKeepAlive", requests);
+        let mut answers: Streaming<LeaseKeepAliveResponse> =
+            self.within(ANSWER_TIMEOUT, opened).await?;
+        while ttls.len() < count {
+            ttls.push(self.within(ANSWER_TIMEOUT, self.next_of(&mut answers)).await?.ttl);
+        }
+        Ok(ttls)
+    }
+
+    /// The next message of a stream that must have one.
+    async fn next_of<A>(&self, answers: &mut Streaming<A>) -> Result<A, Error> {
+        let next = answers.message().await.map_err(|status| self.failed(&status))?;
+        next.ok_or_else(|| Error::Lost("the source has ended the stream".to_owned()))
+    }
+}
+
+impl Events {
+    /// Waits for as long as nothing happens. A watcher that ends for another reason than a
+    /// compaction is an error.
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
+        let response = self.link.next_of(&mut self.responses).await?;
+        if response.canceled && response.compact_revision == 0 {
+            let why = response.cancel_reason;
+            return Err(Error::Lost(format!("the source has ended the watch: {why}")));
+        }
+        Ok(response)
+    }
+}
+
+/// The cheapest read.
+fn smallest_key() -> RangeRequest {
+    RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() }
+}

@@ -1,0 +1,259 @@
+//! One endpoint of a source: calls with the connection's login, and what became of them.
+
+use std::{
+    error::Error as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::Stream;
+use http::uri::PathAndQuery;
+use hyper_util::rt::TokioIo;
+use prost::Message;
+use tokio::{sync::Mutex, time::timeout};
+use tonic::{
+    Code, Request, Status, Streaming,
+    client::Grpc,
+    metadata::AsciiMetadataValue,
+    transport::{Channel, Endpoint, Uri},
+};
+use tower::service_fn;
+
+use super::{
+    Error,
+    calls::Call,
+    dial::{Dialler, Undialled},
+};
+use base::{
+    network::{Address, PeerUrl},
+    proto::{
+        Codec, connect,
+        etcdserverpb::{AuthenticateRequest, RangeRequest},
+    },
+};
+
+/// How long a call may take unless its caller says otherwise: etcd gives up after seven seconds.
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Longer than dialling may take, so that its reason is the one that is told.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Time between pings on a connection with open calls; etcd allows one in five seconds.
+const PING_PAUSE: Duration = Duration::from_secs(6);
+
+/// Bytes of one call that may be under way: 80 MB a second at a round trip of 200 ms.
+const WINDOW_BYTES: u32 = 16 << 20;
+
+/// What etcd says to a caller that has to log in again.
+const LOGGED_OUT: [&str; 3] =
+    ["invalid auth token", "user name is empty", "revision of auth store is old"];
+
+/// Clones share the connection.
+#[derive(Clone)]
+pub(crate) struct Link(Arc<Shared>);
+
+struct Shared {
+    url: PeerUrl,
+    channel: Channel,
+    dialler: Arc<Dialler>,
+    login: Arc<Login>,
+    is_chosen: AtomicBool,
+    certificate_end: Arc<AtomicI64>,
+}
+
+/// The connection's user, and its token for all endpoints.
+pub(super) struct Login {
+    request: Option<AuthenticateRequest>,
+    token: Mutex<Option<AsciiMetadataValue>>,
+}
+
+impl Login {
+    pub(super) fn new(source: &connect::Source) -> Arc<Login> {
+        let (name, password) = (source.user.clone(), source.password.clone());
+        let request = (!name.is_empty()).then_some(AuthenticateRequest { name, password });
+        Arc::new(Login { request, token: Mutex::default() })
+    }
+}
+
+impl Link {
+    pub(super) fn new(
+        url: &str,
+        dialler: &Arc<Dialler>,
+        login: &Arc<Login>,
+    ) -> Result<Link, Error> {
+        let invalid = || Error::Invalid(format!("{url:?} is no endpoint like https://host:2379"));
+        let parsed =
+            url.parse().ok().filter(|it: &PeerUrl| matches!(it.address, Address::Tcp { .. }));
+        let url = parsed.ok_or_else(invalid)?;
+        // The scheme is only for the request's own headers: the dialler encrypts.
+        let endpoint = Endpoint::from_shared(format!("http://{}", url.address))
+            .map_err(|_| invalid())?
+            .http2_keep_alive_interval(PING_PAUSE)
+            .keep_alive_timeout(PING_PAUSE)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(2 * WINDOW_BYTES);
+        let certificate_end = Arc::new(AtomicI64::new(0));
+        let shared = (dialler.clone(), url.clone(), certificate_end.clone());
+        let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
+            let (dialler, url, certificate_end) = shared.clone();
+            async move {
+                let (stream, end) = dialler.dial(&url).await?;
+                certificate_end.store(end.unwrap_or(0), Ordering::Relaxed);
+                Ok::<_, Undialled>(TokioIo::new(stream))
+            }
+        }));
+        let (dialler, login, is_chosen) = (dialler.clone(), login.clone(), AtomicBool::new(false));
+        Ok(Link(Arc::new(Shared { url, channel, dialler, login, is_chosen, certificate_end })))
+    }
+
+    pub(crate) fn url(&self) -> &PeerUrl {
+        &self.0.url
+    }
+
+    /// When the certificate expires that the endpoint has shown last, in seconds since 1970.
+    pub(crate) fn certificate_end(&self) -> Option<i64> {
+        Some(self.0.certificate_end.load(Ordering::Relaxed)).filter(|end| *end != 0)
+    }
+
+    pub(super) fn is_chosen(&self) -> bool {
+        self.0.is_chosen.load(Ordering::Relaxed)
+    }
+
+    /// Chooses this endpoint if it answers a linearizable read; otherwise says why it does not.
+    pub(super) async fn probe(&self) -> Result<&Link, String> {
+        let read = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
+        let why = match self.call_within(read, PROBE_TIMEOUT).await {
+            Err(Error::Lost(why)) => self.0.dialler.diagnose(self.url()).await.unwrap_or(why),
+            // A user that may read little is still told the state of the members.
+            Err(error) if !error.says("permission denied") => error.to_string(),
+            Ok(_) | Err(_) => {
+                self.0.is_chosen.store(true, Ordering::Relaxed);
+                return Ok(self);
+            }
+        };
+        Err(format!("{}: {why}", self.url()))
+    }
+
+    pub(crate) async fn call<Q: Call>(&self, request: Q) -> Result<Q::Answer, Error> {
+        self.call_within(request, CALL_TIMEOUT).await
+    }
+
+    pub(crate) async fn call_within<Q: Call>(
+        &self,
+        request: Q,
+        limit: Duration,
+    ) -> Result<Q::Answer, Error> {
+        let called = async {
+            let token = self.token().await;
+            let first = self.send(request.clone(), token.clone()).await;
+            let is_logged_out = |error: &Error| LOGGED_OUT.iter().any(|words| error.says(words));
+            match (&first, &self.0.login.request) {
+                (Err(error), Some(login)) if is_logged_out(error) => {
+                    self.send(request, self.log_in(login, token).await?).await
+                }
+                (Err(error), None) if error.says("user name is empty") => {
+                    let why = "authentication is enabled there; give --source-user";
+                    Err(Error::Invalid(why.to_owned()))
+                }
+                _ => first,
+            }
+        };
+        self.within(limit, called).await
+    }
+
+    /// Opens a call with several messages, with the token that the last simple call has left.
+    pub(super) async fn open<Q, A>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Error>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let (request, path) =
+            (request(requests, self.token().await), PathAndQuery::from_static(path));
+        let answer = self.ready().await?.streaming(request, path, Codec::default()).await;
+        answer.map(tonic::Response::into_inner).map_err(|status| self.failed(&status))
+    }
+
+    /// Gives the endpoint up if the work takes longer.
+    pub(super) async fn within<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        timeout(limit, work).await.unwrap_or_else(|_| {
+            self.0.is_chosen.store(false, Ordering::Relaxed);
+            Err(Error::Lost(format!("no answer within {limit:?}")))
+        })
+    }
+
+    /// What a status means. Unless it is an answer to the request itself, the endpoint is given up.
+    pub(super) fn failed(&self, status: &Status) -> Error {
+        let causes = || std::iter::successors(status.source(), |cause| (*cause).source());
+        let (code, message) = (status.code(), status.message().to_owned());
+        let error = match causes().find_map(|cause| cause.downcast_ref::<Undialled>()) {
+            Some(undialled) => Error::Unsent(undialled.to_string()),
+            None if message == "etcdserver: no leader" => Error::Unsent(message),
+            None => match causes().last() {
+                Some(cause) => Error::Lost(cause.to_string()),
+                None => Error::Refused { code: code as i32, message },
+            },
+        };
+        if code == Code::Unavailable || !matches!(error, Error::Refused { .. }) {
+            self.0.is_chosen.store(false, Ordering::Relaxed);
+        }
+        error
+    }
+
+    async fn send<Q: Call>(
+        &self,
+        message: Q,
+        token: Option<AsciiMetadataValue>,
+    ) -> Result<Q::Answer, Error> {
+        let (request, path) = (request(message, token), PathAndQuery::from_static(Q::PATH));
+        let answer = self.ready().await?.unary(request, path, Codec::default()).await;
+        answer.map(tonic::Response::into_inner).map_err(|status| self.failed(&status))
+    }
+
+    async fn ready(&self) -> Result<Grpc<Channel>, Error> {
+        let mut client = Grpc::new(self.0.channel.clone()).max_decoding_message_size(usize::MAX);
+        client.ready().await.map_err(|error| Error::Unsent(error.to_string()))?;
+        Ok(client)
+    }
+
+    async fn token(&self) -> Option<AsciiMetadataValue> {
+        self.0.login.token.lock().await.clone()
+    }
+
+    /// A token other than the refused one: of all calls that were refused, one logs in.
+    async fn log_in(
+        &self,
+        login: &AuthenticateRequest,
+        refused: Option<AsciiMetadataValue>,
+    ) -> Result<Option<AsciiMetadataValue>, Error> {
+        let mut token = self.0.login.token.lock().await;
+        if *token == refused {
+            *token = match self.send(login.clone(), None).await {
+                Ok(answer) => answer.token.parse().ok(),
+                Err(error) if error.says("authentication is not enabled") => None,
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(token.clone())
+    }
+}
+
+/// A member without a leader is to say so at once, and to end its streams.
+fn request<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token);
+    }
+    request
+}

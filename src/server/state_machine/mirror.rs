@@ -1,0 +1,165 @@
+//! What a standby takes over from its source: revisions as they are there, leases, users, and the
+//! compaction floor.
+
+mod copy;
+
+use std::sync::Arc;
+
+use super::{
+    Failure, Rejection, Reply,
+    apply::Effects,
+    command::{About, Replicated, State},
+    keys,
+};
+use crate::{
+    alarm::{Alarms, Kind},
+    auth::{self, Rules},
+    connection::{self, Rejection as Refused},
+    lease::{self, Lease},
+    mvcc,
+    storage::{Batch, tables::Table},
+};
+use base::{
+    proto::{
+        connect::{
+            Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers, Recognised,
+            Stage, mirror::Change,
+        },
+        etcdserverpb::{CompactionRequest, PutRequest},
+    },
+    types::LeaseId,
+};
+
+impl Replicated for Box<Mirror> {
+    const ABOUT: About = About::CONNECTIONS;
+
+    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+        let change = self.change.ok_or(Rejection::Malformed("a mirror without a change"))?;
+        let stage = state.standby.stage();
+        let is_due = match change {
+            Change::Recognised(_) => stage != Stage::Watched,
+            Change::Discard(_) => stage == Stage::Leaving,
+            _ => stage.follows(),
+        };
+        if !is_due || self.epoch != state.standby.epoch {
+            return Err(Refused::Changed.into());
+        }
+        match change {
+            Change::Revision(revision) => next_revision(revision, state),
+            Change::Leases(changed) => leases(&changed, state.batch),
+            Change::Users(all) => users(&all, state.batch, state.rules),
+            Change::Floor(floor) => compact(floor, state),
+            Change::Part(part) => copy::part(&part, state),
+            Change::End(end) => copy::end(&end, state),
+            Change::Discard(rows) => copy::discard(rows, state),
+            Change::Recognised(found) => Ok(recognised(found, state)),
+        }
+    }
+}
+
+/// Alarms stop what takes space, and nothing that frees it.
+fn check_alarms(alarms: &Alarms) -> Result<(), Rejection> {
+    if alarms.has(Kind::CORRUPT) {
+        return Err(Rejection::Corrupt);
+    }
+    if alarms.has(Kind::NO_SPACE) { Err(Rejection::NoSpace) } else { Ok(()) }
+}
+
+fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects, Failure> {
+    check_alarms(state.alarms)?;
+    let head = state.head.revision;
+    let is_copying = state.standby.stage() == Stage::Copying || state.standby.copy.is_some();
+    if is_copying || next.revision != head.next().get() {
+        return Err(Refused::OutOfTurn.into());
+    }
+    let mut leases_before = Vec::with_capacity(next.changes.len());
+    for change in &next.changes {
+        let before = mvcc::live(state.batch, &change.key, head)?;
+        let follows = match before {
+            Some(_) if change.version == 0 => true,
+            Some(before) => {
+                (change.create_revision, change.version)
+                    == (before.create_revision.get(), before.version + 1)
+            }
+            None => (change.create_revision, change.version) == (next.revision, 1),
+        };
+        if !follows {
+            return Err(Refused::Differs(next.revision).into());
+        }
+        leases_before.push(before.and_then(|before| before.lease));
+    }
+    for lease in next.leases.iter().filter_map(lease_of) {
+        if lease::table::get(state.batch, lease.id)?.is_none() {
+            lease::table::put(state.batch, &lease);
+        }
+    }
+    state.edit(|edit| {
+        for (change, lease_before) in next.changes.into_iter().zip(leases_before) {
+            if change.version == 0 {
+                keys::delete(edit, change.key, lease_before);
+            } else {
+                let (key, value, lease) = (change.key, change.value, change.lease);
+                keys::put(edit, PutRequest { key, value, lease, ..PutRequest::default() })?;
+            }
+        }
+        Ok((Reply::Done, Vec::new()))
+    })
+}
+
+fn lease_of(lease: &MirroredLease) -> Option<Lease> {
+    let ttl_secs = lease.ttl_secs.max(1);
+    let remaining_secs = Some(lease.remaining_secs).filter(|left| (1..ttl_secs).contains(left));
+    Some(Lease { id: LeaseId::from_wire(lease.id)?, ttl_secs, remaining_secs })
+}
+
+/// No timer hears of these: the leader reads the table when this cluster begins to take writes.
+fn leases(changed: &MirroredLeases, batch: &mut Batch<'_>) -> Result<Effects, Failure> {
+    changed.put.iter().filter_map(lease_of).for_each(|lease| lease::table::put(batch, &lease));
+    for id in changed.gone.iter().filter_map(|id| LeaseId::from_wire(*id)) {
+        if lease::table::keys(batch, id)?.is_empty() {
+            lease::table::remove(batch, id);
+        }
+    }
+    Ok(Effects::done())
+}
+
+fn users(
+    all: &MirroredUsers,
+    batch: &mut Batch<'_>,
+    rules: &mut Arc<Rules>,
+) -> Result<Effects, Failure> {
+    let mut changes = Vec::new();
+    for user in auth::table::users(batch)? {
+        batch.delete(Table::Users, &user.name);
+        if !all.users.iter().any(|now| (&now.name, &now.password) == (&user.name, &user.password)) {
+            changes.push(auth::Change::LoggedOut(String::from_utf8_lossy(&user.name).into_owned()));
+        }
+    }
+    auth::table::roles(batch)?.iter().for_each(|role| batch.delete(Table::Roles, &role.name));
+    all.users.iter().for_each(|user| auth::table::put_user(batch, user));
+    all.roles.iter().for_each(|role| auth::table::put_role(batch, role));
+    auth::table::State { enabled: all.enabled, revision: all.revision }.put(batch);
+    match (rules.state().enabled, all.enabled) {
+        (false, true) => changes.push(auth::Change::Enabled),
+        (true, false) => changes.push(auth::Change::Disabled),
+        (false, false) | (true, true) => {}
+    }
+    *rules = Arc::new(Rules::read(batch)?);
+    Ok(Effects { auth: changes, ..Effects::done() })
+}
+
+fn compact(floor: i64, state: State<'_, '_>) -> Result<Effects, Failure> {
+    if state.head.floor.is_some_and(|reached| reached.get() >= floor) {
+        return Ok(Effects::done());
+    }
+    CompactionRequest { revision: floor, physical: false }.carry_out(state)
+}
+
+fn recognised(found: Recognised, State { batch, standby, .. }: State<'_, '_>) -> Effects {
+    if found.apart.is_empty() {
+        standby.cluster_id = found.cluster_id;
+    }
+    standby.apart = found.apart;
+    connection::put_standby(batch, standby);
+    Effects::of_connections()
+}

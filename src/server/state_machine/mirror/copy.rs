@@ -1,0 +1,104 @@
+//! A snapshot of the source, taken over in parts.
+//!
+//! Its rows are stored behind the newest revision, where no reader looks, and become visible all at
+//! once. So a standby that has missed revisions serves what it has until it has everything, and an
+//! attempt that was interrupted leaves rows that the next one can build on.
+
+use prost::Message;
+
+use super::{check_alarms, users};
+use crate::{
+    connection::{self, Rejection as Refused},
+    lease,
+    mvcc::{
+        self, Head,
+        transfer::{self, Stored},
+    },
+    state_machine::{Failure, Rejection, Reply, apply::Effects, command::State},
+};
+use base::{
+    proto::{
+        connect::{CopiedRow, CopyEnd, CopyPart, Stage},
+        mvccpb::KeyValue,
+    },
+    types::{LeaseId, Revision, SubRevision},
+};
+
+pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, Failure> {
+    let State { batch, head, alarms, standby, .. } = state;
+    check_alarms(alarms)?;
+    let mut copy = standby.copy.unwrap_or_default();
+    let is_next = match part.number {
+        0 => part.attempt > copy.attempt,
+        number => (part.attempt, number) == (copy.attempt, copy.parts),
+    };
+    if !is_next || part.rows.iter().any(|row| row.main <= head.revision.get()) {
+        return Err(Refused::OutOfTurn.into());
+    }
+    let rows: Option<Vec<_>> = part.rows.iter().map(read).collect();
+    for (stored, kv) in rows.ok_or(Rejection::Malformed("a row of a snapshot"))? {
+        let before = mvcc::live(batch, &kv.key, stored.at.main)?;
+        if let Some(lease) = before.and_then(|before| before.lease) {
+            lease::table::detach(batch, lease, &kv.key);
+        }
+        if let Some(lease) = LeaseId::from_wire(kv.lease) {
+            lease::table::attach(batch, lease, &kv.key);
+        }
+        transfer::put_decoded(batch, stored, &kv);
+        copy.newest = copy.newest.max(stored.at.main.get());
+    }
+    (copy.attempt, copy.parts) = (part.attempt, part.number + 1);
+    (copy.complete, copy.floor) = (copy.complete.max(part.complete), copy.floor.max(part.floor));
+    standby.copy = Some(copy);
+    connection::put_standby(batch, standby);
+    Ok(Effects::done())
+}
+
+fn read(row: &CopiedRow) -> Option<(Stored<'_>, KeyValue)> {
+    let at = SubRevision { main: Revision::from_wire(row.main)?, sub: row.sub };
+    let kv = KeyValue::decode(row.message.clone()).ok()?;
+    Some((Stored { at, tombstone: row.tombstone, message: &row.message }, kv))
+}
+
+pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, Failure> {
+    let State { batch, head, rules, standby, index, .. } = state;
+    let copy = standby.copy.filter(|copy| (copy.attempt, copy.parts) == (end.attempt, end.parts));
+    let copy = copy.ok_or(Refused::OutOfTurn)?;
+    let revision = Revision::from_wire(end.revision)
+        .filter(|revision| *revision >= head.revision)
+        .filter(|revision| revision.get() >= copy.newest.max(copy.floor))
+        .ok_or(Refused::OutOfTurn)?;
+    let all = end.users.as_ref().ok_or(Rejection::Malformed("a copy without its users"))?;
+    *head = Head { revision, floor: head.floor.max(Revision::from_wire(copy.floor)) };
+    head.put(batch);
+    batch.forget_counts(revision);
+    standby.copy = None;
+    if standby.stage() == Stage::Copying {
+        (standby.stage, standby.version) = (Stage::Following.into(), index);
+    }
+    connection::put_standby(batch, standby);
+    Ok(Effects { reply: Reply::Copied, connections_changed: true, ..users(all, batch, rules)? })
+}
+
+/// The copy is gone once no row of it is left. Keys are attached as they are at the head again.
+pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, Failure> {
+    let State { batch, head, standby, .. } = state;
+    let Some(copy) = &mut standby.copy else { return Ok(Effects::done()) };
+    let from =
+        head.revision.next().max(Revision::from_wire(copy.discarded).unwrap_or(head.revision));
+    let removed = transfer::remove_from(batch, from, rows as usize)?;
+    for (main, kv) in &removed {
+        if let Some(lease) = LeaseId::from_wire(kv.lease) {
+            lease::table::detach(batch, lease, &kv.key);
+        }
+        if let Some(lease) = mvcc::live(batch, &kv.key, head.revision)?.and_then(|it| it.lease) {
+            lease::table::attach(batch, lease, &kv.key);
+        }
+        copy.discarded = main.get();
+    }
+    if removed.len() < rows as usize {
+        standby.copy = None;
+    }
+    connection::put_standby(batch, standby);
+    Ok(Effects::done())
+}

@@ -1,0 +1,217 @@
+//! A standby's stages, and what it takes over in each.
+
+use super::*;
+use crate::{
+    connection::Rejection as Refused,
+    exchange::{self, Received},
+    mvcc::compaction,
+};
+use base::proto::connect::{
+    Connection, ConnectionRemove, ConnectionSet, CopyEnd, CopyPart, Mirror, MirroredLease,
+    MirroredLeases, MirroredRevision, Stage, StageSet, mirror::Change as Mirrored,
+};
+
+fn connect(name: &str) -> Operation {
+    let connection = Some(Connection { name: name.to_owned(), ..Connection::default() });
+    Operation::ConnectionSet(Box::new(ConnectionSet {
+        connection,
+        standby: true,
+        read_only: false,
+    }))
+}
+
+fn refusal(why: Refused) -> Result<Reply, Rejection> {
+    Err(Rejection::Connection(why))
+}
+
+impl Machine {
+    fn standby_of(source: &Machine) -> Machine {
+        let mut standby = Machine::new();
+        standby.apply(connect("old")).reply.unwrap();
+        standby.copy(source, usize::MAX);
+        standby
+    }
+
+    fn mirror(&mut self, change: Mirrored) -> Result<Reply, Rejection> {
+        let epoch = self.view().standby().unwrap().epoch;
+        self.apply(Operation::Mirror(Box::new(Mirror { epoch, change: Some(change) }))).reply
+    }
+
+    fn stage(&mut self, to: Stage, revision: i64) -> Result<Reply, Rejection> {
+        let version = self.view().standby().unwrap().version;
+        let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
+        self.apply(Operation::StageSet(set)).reply
+    }
+
+    /// Copies the source's snapshot, or no more than so many parts of it.
+    fn copy(&mut self, source: &Machine, most: usize) {
+        let file = tempfile::tempfile().unwrap();
+        let received = Received::open(exchange::save(&source.storage.snapshot(), file).unwrap().0);
+        let (received, view) = (received.unwrap(), self.view());
+        let complete = view.standby().unwrap().copy.unwrap_or_default().complete;
+        let complete = view.keys().revision().max(Revision::from_wire(complete.max(1)).unwrap());
+        let (mut parts, attempt) = (Vec::<CopyPart>::new(), self.index + 1);
+        let mut keep = |part| (parts.push(part), true).1;
+        let revision =
+            received.parts((view.keys().snapshot(), complete), attempt, &mut keep).unwrap();
+        let count = parts.len();
+        parts
+            .into_iter()
+            .take(most)
+            .for_each(|part| drop(self.mirror(Mirrored::Part(part)).unwrap()));
+        if count <= most {
+            let put = received.leases().unwrap();
+            self.mirror(Mirrored::Leases(MirroredLeases { put, gone: Vec::new() })).unwrap();
+            let (parts, users) = (count as u64, Some(received.users().unwrap()));
+            self.mirror(Mirrored::End(CopyEnd { attempt, parts, revision, users })).unwrap();
+        }
+    }
+
+    /// Two of them fill a part.
+    fn put_large(&mut self, key: &'static str, lease: i64) {
+        let value = vec![b'v'; 600_000].into();
+        self.apply(Operation::Put(PutRequest { value, ..put(key, "", lease) })).reply.unwrap();
+    }
+
+    fn delete_and_compact(&mut self, key: &'static str) {
+        let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
+        self.apply(Operation::DeleteRange(delete)).reply.unwrap();
+        let revision = self.put("later", "", 0).revision.get();
+        self.apply(Operation::Compact(CompactionRequest { revision, physical: false }))
+            .reply
+            .unwrap();
+        compaction::finish(&self.storage).unwrap();
+    }
+
+    /// All that clients can see.
+    fn shown(&self) -> String {
+        let (view, key) = (self.view(), Bytes::from("\0"));
+        let all = RangeRequest {
+            key: key.clone(),
+            range_end: key,
+            keys_only: true,
+            ..Default::default()
+        };
+        let count =
+            view.keys().range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count;
+        let from = view.keys().floor().unwrap_or(Revision::EMPTY_STORE);
+        let ranges = [base::types::KeyRange::From(Bytes::new())];
+        let history = view.keys().history(&ranges, from, usize::MAX).unwrap().0.len();
+        let saved =
+            exchange::save(view.keys().snapshot(), std::io::Cursor::new(Vec::new())).unwrap().1;
+        let (keys, hash) = (view.keys().range(&all).unwrap().kvs, view.keys().hash_kv(0).unwrap());
+        format!("{keys:?} {count} {history} {saved} {hash:?}")
+    }
+}
+
+fn revision(revision: i64, key: &'static str, created: i64, version: i64) -> Mirrored {
+    let kv = KeyValue {
+        key: key.into(),
+        create_revision: created,
+        version,
+        lease: 7,
+        ..Default::default()
+    };
+    let leases = vec![MirroredLease { id: 7, ttl_secs: 30, remaining_secs: 0 }];
+    Mirrored::Revision(MirroredRevision { revision, changes: vec![kv], leases })
+}
+
+#[test]
+fn only_an_empty_cluster_becomes_a_standby_and_of_one_source() {
+    let mut machine = Machine::new();
+    machine.grant(1, 10);
+    assert_eq!(machine.apply(connect("old")).reply, refusal(Refused::OwnData));
+    let mut standby = Machine::standby_of(&machine);
+    assert_eq!(standby.apply(connect("new")).reply, refusal(Refused::OtherStandby("old".into())));
+    assert_eq!(standby.apply(connect("old")).reply, Ok(Reply::Done));
+    assert_eq!(standby.view().standby().unwrap().stage(), Stage::Following);
+}
+
+#[test]
+fn a_revision_is_taken_once_in_its_turn_and_if_it_follows() {
+    let mut standby = Machine::standby_of(&Machine::new());
+    assert_eq!(standby.mirror(revision(3, "a", 3, 1)), refusal(Refused::OutOfTurn));
+    assert_eq!(standby.mirror(revision(2, "a", 2, 1)), Ok(Reply::Done));
+    assert_eq!(standby.mirror(revision(2, "a", 2, 1)), refusal(Refused::OutOfTurn));
+    for (key, created, version) in [("a", 3, 1), ("a", 2, 3), ("b", 2, 2), ("b", 0, 0)] {
+        assert_eq!(
+            standby.mirror(revision(3, key, created, version)),
+            refusal(Refused::Differs(3))
+        );
+    }
+    let gone = || Mirrored::Leases(MirroredLeases { put: Vec::new(), gone: vec![7] });
+    standby.mirror(gone()).unwrap();
+    assert_eq!((standby.view().leases().unwrap().len(), standby.lease_keys(7).len()), (1, 1));
+    standby.mirror(revision(3, "a", 0, 0)).unwrap();
+    standby.mirror(gone()).unwrap();
+    assert_eq!(standby.view().leases().unwrap(), []);
+}
+
+#[test]
+fn one_side_takes_writes_and_sides_change_only_at_the_same_revision() {
+    let mut standby = Machine::standby_of(&Machine::new());
+    let first = standby.view().standby().unwrap().epoch;
+    let remove = || Operation::ConnectionRemove(ConnectionRemove { name: "old".into() });
+    assert_eq!(standby.put("a", "", 0).reply, refusal(Refused::Standby));
+    assert_eq!(standby.apply(remove()).reply, refusal(Refused::Changed));
+    assert_eq!(standby.stage(Stage::Moved, 1), refusal(Refused::Changed), "without a fence");
+    standby.stage(Stage::Fenced, 0).unwrap();
+    assert_eq!(standby.stage(Stage::Moved, 2), refusal(Refused::Changed));
+    standby.mirror(revision(2, "a", 2, 1)).unwrap();
+    standby.stage(Stage::Moved, 2).unwrap();
+    assert_eq!(standby.mirror(revision(3, "b", 3, 1)), refusal(Refused::Changed));
+    assert_eq!(standby.put("b", "", 0).revision.get(), 3);
+    standby.stage(Stage::FencedBack, 0).unwrap();
+    let revoke = Operation::LeaseRevoke(LeaseRevokeRequest { id: 7 });
+    assert_eq!(standby.apply(revoke).reply, refusal(Refused::Standby));
+    standby.stage(Stage::Following, 3).unwrap();
+    let late = Box::new(Mirror { epoch: first, change: Some(revision(4, "c", 4, 1)) });
+    assert_eq!(standby.apply(Operation::Mirror(late)).reply, refusal(Refused::Changed));
+}
+
+/// A standby, and its source with keys that have come, changed and gone since.
+fn left_behind() -> (Machine, Machine) {
+    let mut source = Machine::new();
+    for id in [1, 2] {
+        source.grant(id, 100);
+    }
+    for key in ["kept", "changed", "gone"] {
+        source.put(key, "", 1);
+    }
+    let standby = Machine::standby_of(&source);
+    for key in ["changed", "brief", "new", "newer"] {
+        source.put_large(key, 2);
+    }
+    source.delete_and_compact("gone");
+    (source, standby)
+}
+
+#[test]
+fn a_copy_is_seen_only_when_it_is_finished_by_whichever_attempt() {
+    let (mut source, mut standby) = left_behind();
+    let before = standby.shown();
+    standby.copy(&source, 1);
+    assert_eq!(standby.shown(), before);
+    source.delete_and_compact("brief");
+    standby.copy(&source, usize::MAX);
+    assert_eq!(standby.shown(), source.shown());
+    compaction::finish(&standby.storage).unwrap();
+    assert_eq!(standby.shown(), source.shown());
+    assert_eq!([1, 2].map(|id| standby.lease_keys(id)), [1, 2].map(|id| source.lease_keys(id)));
+}
+
+#[test]
+fn a_copy_that_is_discarded_leaves_the_store_as_it_was() {
+    let (source, mut standby) = left_behind();
+    let before = (standby.shown(), standby.lease_keys(1));
+    standby.copy(&source, 1);
+    standby.stage(Stage::Leaving, 0).unwrap();
+    let remove = || Operation::ConnectionRemove(ConnectionRemove { name: "old".into() });
+    while standby.apply(remove()).reply.is_err() {
+        standby.mirror(Mirrored::Discard(2)).unwrap();
+    }
+    assert_eq!((standby.shown(), standby.lease_keys(1)), before);
+    assert_eq!(standby.lease_keys(2), [""; 0]);
+    (0..4).for_each(|_| drop(standby.put("own", "", 0)));
+    assert_eq!((standby.get("brief"), standby.get("gone").is_some()), (None, true));
+}

@@ -1,0 +1,218 @@
+package interop
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"orrery.invalid/tests/members"
+)
+
+// Longer than anything takes here on a busy machine.
+const patience = time.Minute
+
+// watcher is an Orrery, and the tool that gives it orders about a cluster called "old".
+type watcher struct {
+	*cluster
+	members.Tool
+}
+
+func startWatcher(t *testing.T, size int, flags ...string) *watcher {
+	t.Helper()
+	return startBrokenWatcher(t, size, "", flags...)
+}
+
+// startBrokenWatcher needs a build for tests if there are failpoints.
+func startBrokenWatcher(t *testing.T, size int, failpoints string, flags ...string) *watcher {
+	t.Helper()
+	c := prepareCluster(t, orrery(t), "http", size)
+	for _, m := range c.Members {
+		m.Environment = []string{"FAILPOINTS=" + failpoints}
+	}
+	check(t, c.Start(flags...))
+	if failpoints != "" && !strings.Contains(c.Members[0].LogEnd(1000), "broken on purpose") {
+		t.Skip("SKIPPED: this build cannot be broken on purpose")
+	}
+	return &watcher{c, members.Tool{Binary: orrery(t), Flags: []string{
+		"--endpoints=" + strings.Join(c.Endpoints(), ","), "--dial-timeout=20s",
+	}}}
+}
+
+func sourceAt(endpoints ...string) string {
+	return "--source-endpoints=" + strings.Join(endpoints, ",")
+}
+
+// order must succeed.
+func (w *watcher) order(arguments ...string) members.Report {
+	w.t.Helper()
+	report, err := w.Report(append(arguments, "--name=old")...)
+	check(w.t, err)
+	return report
+}
+
+// refuses expects one line with these words.
+func (w *watcher) refuses(words string, arguments ...string) {
+	w.t.Helper()
+	_, err := w.Run(append(arguments, "--name=old")...)
+	if err == nil || !strings.Contains(err.Error(), words) || strings.Contains(err.Error(), "\n") {
+		w.t.Fatalf("%v: %v, and not %q", arguments, err, words)
+	}
+}
+
+func (w *watcher) until(what string, holds func(members.Report) bool) members.Report {
+	w.t.Helper()
+	for end := time.Now().Add(patience); ; time.Sleep(100 * time.Millisecond) {
+		report, err := w.Report("show", "--name=old")
+		if err == nil && holds(report) {
+			return report
+		}
+		if time.Now().After(end) {
+			w.t.Fatalf("not %s: %v %+v", what, err, report)
+		}
+	}
+}
+
+func hasStatus(status string) func(members.Report) bool {
+	return func(r members.Report) bool { return r.ConnectivityStatus == status }
+}
+
+func hasState(state string) func(members.Report) bool {
+	return func(r members.Report) bool { return r.Standby.State == state }
+}
+
+func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 3)
+	client, ctx := newClient(t, old.Endpoints()...), deadline(t)
+	for _, key := range []string{
+		"/registry/pods/a/1", "/registry/pods/b/2", "/registry/x.io/toys/a/1", "flat", "zoo",
+	} {
+		must(client.Put(ctx, key, "v"))
+	}
+	before := must(client.Status(ctx, old.Endpoints()[0]))
+	connect := []string{"connect", sourceAt(old.Endpoints()...)}
+	plan := w.order(append(connect, "--dry-run")...).Steps
+	expect(t, "the plan", fmt.Sprint(plan), "[Watch over old at "+old.Endpoints()[0]+".]")
+	expect(t, "after a dry run", must(w.Run("list", "-o", "json")), "[]\n")
+
+	first := w.order(connect...)
+	expect(t, "the first report", fmt.Sprintln(first.ConnectivityStatus, first.Version, first.Revision,
+		first.Members, first.Hindrances), fmt.Sprintf("Connected %s 6 [{m0 %[1]s true}] []\n", before.Version))
+	w.until("counted", func(r members.Report) bool {
+		return fmt.Sprint(r.Kinds) == "[{ 2 0 0} {/registry/pods/ 2 0 0} {/registry/x.io/toys/ 1 0 0}]"
+	})
+	expect(t, "entries in its log", must(client.Status(ctx, old.Endpoints()[0])).RaftIndex, before.RaftIndex)
+	w.until("told what is hot", func(r members.Report) bool {
+		must(client.Put(ctx, "/registry/pods/hot", "v"))
+		return len(r.HottestKeys) == 1 && r.HottestKeys[0].Key == "/registry/pods/hot"
+	})
+	for _, words := range []string{"Status        Connected", "/registry/pods/hot", "Nothing hinders a move."} {
+		expect(t, words, strings.Contains(must(w.Run("show", "-n", "old")), words), true)
+	}
+
+	// Any number, an Orrery among them; and the next leader knows them.
+	must(w.Run("connect", "-n", "other", sourceAt(startCluster(t, 1).Endpoints()...)))
+	w.Members[w.leader()].Kill()
+	old.Members[0].Kill()
+	reason := w.until("offline", hasStatus("Offline")).Reason
+	expect(t, "the reason", reason, old.Endpoints()[0]+": connection refused")
+	metrics := w.Members[w.leader()].URL() + "/metrics"
+	eventually(t, patience, "a metric", func() bool {
+		page := must(http.Get(metrics))
+		defer page.Body.Close()
+		return strings.Contains(string(must(io.ReadAll(page.Body))), `orrery_connected_cluster_up{name="old"} 0`)
+	})
+	old.restart(0)
+	w.until("connected again", hasStatus("Connected"))
+	w.refuses("give -y", "delete")
+	w.order("delete", "-y")
+	w.refuses("no cluster is connected as old", "show")
+	rows := strings.Split(must(w.Run("list")), "\n")
+	expect(t, "what is left", fmt.Sprint(strings.Fields(rows[1])[:3], len(rows)), "[other Connected Watched] 3")
+}
+
+func TestWhatIsWrongWithAConnectionIsSaidAtOnce(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	address := old.Members[0].Client.Address()
+	closed := must(members.Reserve())
+	defer closed.Close()
+	silent := must(net.Listen("tcp", members.Loopback+":0"))
+	defer silent.Close()
+	w.refuses("connection refused", "connect", sourceAt(closed.Address()))
+	w.refuses("no answer within", "connect", sourceAt(silent.Addr().String()))
+	w.refuses("is no endpoint like", "connect", sourceAt("ftp://"+address))
+	w.refuses("try http://", "connect", sourceAt("https://"+address), "--source-cacert="+newAuthority(t).Bundle())
+	w.refuses("--source-cacert: open /missing: no such file", "connect", sourceAt(address), "--source-cacert=/missing")
+	w.refuses("--proxy-http is no URL", "connect", sourceAt(address), "--proxy-http=socks5://"+closed.Address())
+	w.refuses("this cluster's own", "connect", sourceAt(w.Endpoints()...))
+	_, err := w.Run("connect", "--name=a b", sourceAt(address))
+	expect(t, "a bad name", strings.Contains(fmt.Sprint(err), "is no name"), true)
+	_, err = members.Tool{Binary: orrery(t), Flags: []string{"--endpoints=" + address}}.Run("list")
+	expect(t, "an etcd for the Orrery", strings.Contains(fmt.Sprint(err), "must name an Orrery"), true)
+	expect(t, "by force", w.order("connect", sourceAt(closed.Address()), "--force").ConnectivityStatus, "Offline")
+
+	w.order("connect", sourceAt(address))
+	w.refuses("name of another cluster", "connect", sourceAt(startEtcd(t).Endpoints()...))
+	w.refuses("connect it with --standby first", "cutover")
+	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
+	must(connectTo(t, old.Members[0]).maintenance.Alarm(t.Context(), alarm))
+	w.refuses("old has an open alarm, NOSPACE", "connect", sourceAt(address), "--standby")
+	etcdctl(t, old.Endpoints(), "", "alarm", "disarm")
+	etcdctl(t, w.Endpoints(), "", "put", "own", "data")
+	w.refuses("has data of its own", "connect", sourceAt(address), "--standby")
+}
+
+func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.T) {
+	t.Parallel()
+	old, w := startSecure(t, etcd(t), steady), startWatcher(t, 1)
+	address, trusted := old.Members[0].Client.Address(), "--source-cacert="+old.authority.Bundle()
+	showing := func(pair members.Pair, more ...string) []string {
+		return append([]string{"connect", sourceAt(address), trusted,
+			"--source-cert=" + pair.Certificate, "--source-key=" + pair.Key}, more...)
+	}
+	client := func(end time.Time) members.Pair {
+		return must(old.authority.Sign(fmt.Sprint("nameless-", end.Unix()), &x509.Certificate{
+			NotAfter: end, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+		}))
+	}
+	good, root := client(time.Time{}), "--source-user=root:"+password("root")
+	w.refuses("try https://", "connect", sourceAt("http://"+address))
+	w.refuses("signed by unknown authority", "connect", sourceAt(address), "--source-cacert="+newAuthority(t).Bundle())
+	w.refuses("remote error: tls: certificate required", "connect", sourceAt(address), trusted)
+	w.refuses("give --source-user", showing(good)...)
+	w.refuses("authentication failed", showing(good, "--source-user=root:wrong")...)
+	w.refuses("needs a user with the role root", showing(good, "--source-user=app:"+password("app"), "--standby")...)
+
+	proxies := newAuthority(t)
+	served := must(proxies.Issue("proxy"))
+	shown := []tls.Certificate{must(tls.LoadX509KeyPair(served.Certificate, served.Key))}
+	listener := must(tls.Listen("tcp", members.Loopback+":0", &tls.Config{Certificates: shown}))
+	proxy := serveRelay(t, listener, address, 0, true)
+	through, known := "--proxy-https=https://"+proxy.address(), "--proxy-cert="+proxies.Bundle()
+	w.refuses("proxy https://"+proxy.address()+": tls: failed to verify", showing(good, root, through, "--proxy-cert="+old.authority.Bundle())...)
+	w.order(showing(good, root, through, known, "--proxy-skip-range=10.0.0.0/8,127.0.0.0/8", "--dry-run")...)
+	expect(t, "connections past the proxy", proxy.made.Load(), int64(0))
+	report := w.order(showing(good, root, through, known)...)
+	expect(t, "connections through the proxy", proxy.made.Load() > 0, true)
+	expect(t, "certificates", len(report.Certificates), 3)
+	for _, secret := range []string{password("root"), "PRIVATE KEY"} {
+		told := must(w.Run("show", "-n", "old", "-o", "json")) + w.Members[0].LogEnd(1000)
+		expect(t, secret+" is told", strings.Contains(told, secret), false)
+	}
+
+	ended := w.order(showing(client(time.Now().Add(-time.Minute)), root, "--force")...)
+	expect(t, ended.Reason, ended.ConnectivityStatus, "Expired")
+	renewed := w.order(showing(good, root)...)
+	expect(t, "with a new one", renewed.ConnectivityStatus, "Connected")
+	expect(t, "hindrances", slices.Equal(renewed.Hindrances, nil), true)
+}

@@ -1,0 +1,291 @@
+package interop
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"orrery.invalid/tests/members"
+)
+
+// load is clients that write, read what they have written, and watch, while a test moves their store.
+type load struct {
+	t      *testing.T
+	client *clientv3.Client
+	stop   context.CancelFunc
+	ended  sync.WaitGroup
+
+	mutex sync.Mutex
+	// The keys of writes that were acknowledged, and of events, by revision.
+	acknowledged, seen map[int64]string
+	failures           []error
+}
+
+func startLoad(t *testing.T, endpoints []string) *load {
+	ctx, stop := context.WithCancel(deadline(t))
+	l := &load{t: t, client: newClient(t, endpoints...), stop: stop,
+		acknowledged: map[int64]string{}, seen: map[int64]string{}}
+	first := must(l.client.Get(ctx, "none")).Header.Revision + 1
+	events := l.client.Watch(deadline(t), "", clientv3.WithPrefix(), clientv3.WithRev(first))
+	go func() {
+		for response := range events {
+			l.mutex.Lock()
+			for _, event := range response.Events {
+				// One that is lost or repeated shifts all others.
+				l.seen[first+int64(len(l.seen))] = string(event.Kv.Key)
+			}
+			l.mutex.Unlock()
+		}
+	}()
+	for writer := range 4 {
+		l.ended.Go(func() {
+			for n := 0; ctx.Err() == nil; n++ {
+				l.write(fmt.Sprint("load/", writer, "/", n))
+				time.Sleep(10 * time.Millisecond)
+			}
+		})
+	}
+	t.Cleanup(func() { stop(); l.ended.Wait() })
+	return l
+}
+
+func (l *load) write(key string) {
+	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+	defer cancel()
+	put, err := l.client.Put(ctx, key, "v")
+	var read *clientv3.GetResponse
+	if err == nil {
+		read, err = l.client.Get(ctx, key)
+	}
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if put != nil {
+		if other, isTaken := l.acknowledged[put.Header.Revision]; isTaken {
+			l.t.Errorf("%s and %s have both been given revision %d", key, other, put.Header.Revision)
+		}
+		l.acknowledged[put.Header.Revision] = key
+	}
+	if err != nil {
+		l.failures = append(l.failures, err)
+	} else if read.Count != 1 {
+		l.t.Errorf("%s was acknowledged, and is not read", key)
+	}
+}
+
+// goesOn waits for some more writes.
+func (l *load) goesOn() {
+	l.t.Helper()
+	count := func() int { l.mutex.Lock(); defer l.mutex.Unlock(); return len(l.acknowledged) }
+	wanted := count() + 20
+	eventually(l.t, patience, "writes", func() bool { return count() >= wanted })
+}
+
+// finish expects every acknowledged write in the watch and in the store, at its revision.
+func (l *load) finish() {
+	l.t.Helper()
+	l.stop()
+	l.ended.Wait()
+	all := must(l.client.Get(deadline(l.t), "load/", clientv3.WithPrefix()))
+	stored := map[int64]string{}
+	for _, kv := range all.Kvs {
+		stored[kv.ModRevision] = string(kv.Key)
+	}
+	eventually(l.t, patience, "all events", func() bool {
+		l.mutex.Lock()
+		defer l.mutex.Unlock()
+		return l.seen[all.Header.Revision] != ""
+	})
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	for revision, key := range l.acknowledged {
+		if stored[revision] != key || l.seen[revision] != key {
+			l.t.Fatalf("%s at %d is %q in the store and %q in the watch", key, revision, stored[revision], l.seen[revision])
+		}
+	}
+}
+
+func TestNoRequestFailsInASwitch(t *testing.T) {
+	t.Parallel()
+	old, w := startClusterOf(t, etcd(t), 3, steady), startWatcher(t, 3, steady)
+	w.standBy(sourceAt(old.Endpoints()...))
+	l, ctx := startLoad(t, w.Endpoints()), deadline(t)
+	held := must(l.client.Grant(ctx, 10)).ID
+	must(l.client.Put(ctx, "held", "v", clientv3.WithLease(held)))
+	renewals := must(l.client.KeepAlive(ctx, held))
+	go func() {
+		for range renewals {
+		}
+	}()
+	for range 3 {
+		for _, order := range [][]string{{"cutover", "--quiet-for=0s"}, {"rollback"}} {
+			l.goesOn()
+			w.order(order...)
+			again := w.order(order...).Steps[0]
+			expect(t, again, strings.HasSuffix(again, "takes the writes already."), true)
+		}
+	}
+	l.goesOn()
+	w.refuses("clients write to old through this standby", "delete", "-y")
+	l.finish()
+	expect(t, "failures", fmt.Sprint(l.failures), "[]")
+	expect(t, "the key of a lease that is held", must(l.client.Get(ctx, "held")).Count, int64(1))
+	list := must(l.client.MemberList(ctx)).Members
+	expect(t, "a member's address", strings.Contains(fmt.Sprint(w.Endpoints()), list[0].ClientURLs[0]), true)
+	last := must(l.client.Put(ctx, "last", "")).Header.Revision
+	w.until("compared", func(r members.Report) bool { return r.Standby.ComparedRevision >= last })
+}
+
+func TestCutoverNamesWhoWritesPastIt(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	w.standBy(sourceAt(old.Endpoints()...))
+	through, ctx := newClient(t, w.Endpoints()...), deadline(t)
+	// Neither a write through it nor the end of a lease is anybody else's.
+	must(through.Put(ctx, "brief", "v", clientv3.WithLease(must(through.Grant(ctx, 2)).ID)))
+	eventually(t, patience, "the lease ends", func() bool { return must(through.Get(ctx, "brief")).Count == 0 })
+	expect(t, "steps", len(w.order("cutover", "--quiet-for=4s", "--dry-run").Steps), 4)
+
+	etcdctl(t, old.Endpoints(), "", "put", "/registry/masterleases/192.0.2.7", "v")
+	// It changes nothing, and its answer has the stranger's revision.
+	must(through.Delete(ctx, "missing"))
+	w.refuses("the API server at 192.0.2.7 writes to old directly", "cutover", "--quiet-for=4s")
+	must(through.Put(ctx, "afterwards", "v"))
+	expect(t, "the state", w.order("show").Standby.State, "Standby")
+}
+
+func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	w.standBy(sourceAt(old.Endpoints()...))
+	client, ctx := newClient(t, w.Endpoints()...), deadline(t)
+	long, brief := must(client.Grant(ctx, 1000)).ID, must(client.Grant(ctx, 6)).ID
+	for part := range 6 {
+		var puts []clientv3.Op
+		for n := range 100 {
+			lease := clientv3.WithLease([]clientv3.LeaseID{long, brief}[n%2])
+			puts = append(puts, clientv3.OpPut(fmt.Sprintf("many/%d/%02d", part, n), "v", lease))
+		}
+		must(client.Txn(ctx).Then(puts...).Commit())
+	}
+	w.order("cutover", "--quiet-for=0s")
+	count := func() int64 { return must(client.Get(ctx, "many/", clientv3.WithPrefix())).Count }
+	// 300 keys that are no neighbours go in one revision, and then 300 that are.
+	eventually(t, patience, "the brief lease ends here", func() bool { return count() == 300 })
+	if left := must(client.TimeToLive(ctx, long)); left.GrantedTTL != 1000 || left.TTL > 998 || left.TTL < 800 {
+		t.Fatalf("the long lease has %d of %d seconds", left.TTL, left.GrantedTTL)
+	}
+	floor := must(client.Delete(ctx, "many/", clientv3.WithPrefix())).Header.Revision
+	must(client.Compact(ctx, floor))
+	w.expectInStep(old, floor)
+	w.order("delete", "-y")
+	must(client.Put(ctx, "alone", "v"))
+}
+
+func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	link := startRelay(t, old.Members[0].Client.Address(), 0)
+	w.standBy(sourceAt(link.address()))
+	client, there, ctx := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...), deadline(t)
+	w.order("cutover", "--quiet-for=0s")
+	lease := must(client.Grant(ctx, 5)).ID
+	must(client.KeepAlive(ctx, lease))
+	must(client.Put(ctx, "held", "v", clientv3.WithLease(lease)))
+	has := func(count int64) func() bool {
+		return func() bool { return must(there.Get(ctx, "held")).Count == count }
+	}
+	eventually(t, patience, "the key is there", has(1))
+	link.cut(true)
+	must(client.Put(ctx, "meanwhile", "v"))
+	eventually(t, patience, "the lease ends there", has(0))
+	link.cut(false)
+	w.until("out of step", hasState("OutOfStep"))
+	w.refuses("restore its members from a snapshot", "rollback")
+
+	m, saved := old.Members[0], filepath.Join(t.TempDir(), "ours.db")
+	m.Kill()
+	check(t, os.RemoveAll(m.Argument("--data-dir")))
+	etcdctl(t, w.Endpoints(), "", "snapshot", "save", saved)
+	must(client.Put(ctx, "later", "v"))
+	m.Set("--initial-cluster-token", "another")
+	run(t, etcdutl(t), append([]string{"snapshot", "restore", saved}, founding(m)...)...)
+	old.restart(0)
+	w.until("in step", hasState("Moved"))
+	w.order("rollback")
+	expect(t, "keys there", must(there.Get(ctx, "", clientv3.WithPrefix())).Count, int64(3))
+}
+
+// A write that is on its way to the source when writes change sides is not acknowledged.
+func TestAWriteThatMissesTheFenceIsNotLost(t *testing.T) {
+	t.Parallel()
+	expect(t, "it is lost", losesALateWrite(t, ""), false)
+	expect(t, "by a server that is broken on purpose", losesALateWrite(t, "passed-unconfirmed=return"), true)
+}
+
+func losesALateWrite(t *testing.T, failpoints string) bool {
+	old, w := startEtcd(t), startBrokenWatcher(t, 3, failpoints, steady)
+	link := startRelay(t, old.Members[0].Client.Address(), 0)
+	w.standBy(sourceAt(link.address()))
+	follower := w.Members[(w.leader()+1)%3]
+	late, ctx := newClient(t, follower.URL()), deadline(t)
+	must(late.Put(ctx, "first", "v"))
+	// From now on the leader has another way to the source, and the write is held on the old one.
+	link.held.Lock()
+	outcome := make(chan error)
+	go func() { _, err := late.Put(ctx, "late", "v"); outcome <- err }()
+	w.order("connect", sourceAt(old.Endpoints()...))
+	w.order("cutover", "--quiet-for=0s")
+	link.held.Unlock()
+	must(late.Put(ctx, "here", "v"))
+	return <-outcome == nil && must(late.Get(ctx, "late")).Count == 0
+}
+
+// A member of either side is killed at a random moment of each switch. KILLS says how often.
+func TestKillsInASwitchLoseNoWriteAndNeedNobody(t *testing.T) {
+	t.Parallel()
+	kills := 4
+	if given := os.Getenv("KILLS"); given != "" {
+		kills = must(strconv.Atoi(given))
+	}
+	old, w := startClusterOf(t, etcd(t), 3), startWatcher(t, 3)
+	random := newHistory(t, 6).random
+	w.standBy(sourceAt(old.Endpoints()...))
+	l := startLoad(t, w.Endpoints())
+	for kill := range kills {
+		order := [][]string{{"cutover", "--quiet-for=0s"}, {"rollback"}}[kill%2]
+		killDuring(random, []*cluster{w.cluster, old}[kill/2%2], func() { _, _ = w.Run(append(order, "--name=old")...) })
+		// Writes go on before anybody has done anything, and the order can be given again.
+		l.goesOn()
+		var err error
+		for end := time.Now().Add(patience); time.Now().Before(end); {
+			if _, err = w.Run(append(order, "--name=old")...); err == nil {
+				break
+			}
+		}
+		check(t, err)
+	}
+	l.finish()
+	last := must(l.client.Put(deadline(t), "last", "")).Header.Revision
+	w.until("compared", func(r members.Report) bool { return r.Standby.ComparedRevision >= last })
+	t.Logf("%d kills, %d writes acknowledged, %d requests failed", kills, len(l.acknowledged), len(l.failures))
+}
+
+// killDuring kills a member, mostly the leader, within the time that a switch takes, and starts it again.
+func killDuring(random *rand.Rand, c *cluster, order func()) {
+	victim := (c.leader() + random.IntN(3)/2) % len(c.Members)
+	var given sync.WaitGroup
+	given.Go(order)
+	time.Sleep(time.Duration(random.IntN(150)) * time.Millisecond)
+	c.Members[victim].Kill()
+	given.Wait()
+	c.restart(victim)
+}
