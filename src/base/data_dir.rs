@@ -91,7 +91,7 @@ pub enum Error {
     InUse(PathBuf),
     #[error(
         "--data-dir {path} holds data of etcd; import it with `orrery snapshot restore` into a new \
-         directory",
+         directory, or go on here with --adopt-etcd-data",
         path = .0.display()
     )]
     OfEtcd(PathBuf),

@@ -1,5 +1,6 @@
 //! The command line of a member, and of the tools that read and write its files.
 
+mod adopt;
 mod consistency;
 mod credentials;
 mod discovery;

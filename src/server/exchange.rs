@@ -23,6 +23,7 @@
 mod data_dir;
 mod inspect;
 mod load;
+mod membership;
 mod received;
 mod replay;
 mod save;
@@ -39,6 +40,7 @@ use base::bbolt;
 pub use data_dir::{LeftBehind, find};
 pub use inspect::{Status, hash_kv, status};
 pub use load::{Bump, Restored, Source, restore};
+pub use membership::Membership;
 pub use received::Received;
 pub use save::save;
 

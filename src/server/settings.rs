@@ -82,6 +82,8 @@ settings! {
             "Deactivate this member's NOSPACE alarm once there is space again.";
         store_format: u64 = "2",
             "Format of the store, to which it is converted at the start; release 0.1.0 needs 1.";
+        adopt_etcd_data: bool = "false",
+            "Go on with what etcd has left in data-dir, as the same member of the same cluster.";
         max_txn_ops: usize = "128",
             "Most operations in one transaction.";
         max_request_bytes: usize = "1572864",

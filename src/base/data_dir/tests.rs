@@ -85,7 +85,7 @@ fn data_of_etcd_is_refused_with_the_command_that_imports_it() {
             folder.path(),
             DEFAULT,
             "--data-dir DIR holds data of etcd; import it with `orrery snapshot restore` into \
-             a new directory",
+             a new directory, or go on here with --adopt-etcd-data",
         );
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 
+use super::adopt;
 use crate::{
     cluster::{Role, ids},
     config::{ClusterState, Config, Founding},
@@ -47,6 +48,13 @@ pub(super) async fn identify(
     data_dir: &DataDir,
     reach: &Reach,
 ) -> anyhow::Result<Who> {
+    if adopt::is_adopted(data_dir.path()) {
+        let identity = match data_dir.identity() {
+            Some(identity) => identity,
+            None => Box::pin(adopt::adopt(config, data_dir, reach)).await?,
+        };
+        return Ok(Who { identity, founders: Vec::new() });
+    }
     let founders = founders(&config.founding);
     let own = founders.iter().find(|member| member.name == config.name);
     if let Some(identity) = data_dir.identity() {

@@ -8,7 +8,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
 use super::{
-    consistency, discovery,
+    adopt, consistency, discovery,
     doors::Doors,
     features,
     identity::{Reach, Who, forced, identify},
@@ -66,9 +66,9 @@ pub(super) async fn start(
     threads: Threads,
 ) -> anyhow::Result<Serving> {
     let ports = Ports::bind(&config).await?;
-    match data_dir.identity() {
-        Some(_) => discovery::ignore(&config),
-        None => discovery::complete(&mut config).await?,
+    match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) {
+        true => discovery::ignore(&config),
+        false => discovery::complete(&mut config).await?,
     }
     let reach = Reach { network: network(&config), tls: tls.peers.map(transport) };
     let who = identify(&config, &data_dir, &reach).await?;

@@ -16,7 +16,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    credentials,
+    adopt, credentials,
     ended::{Then, next},
     member::{self, PeerTls, Serving, Tls},
     wal_dir,
@@ -24,6 +24,7 @@ use super::{
 
 use crate::{
     config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
+    exchange,
     grpc::version::SERVER,
     node::credentials::{JwtError, Options as Credentials},
     raft::Threads,
@@ -79,7 +80,9 @@ fn start(
         }
     }
     // Everything that can be refused is refused before anything is written.
-    if !DataDir::holds_member(&config.data_dir) {
+    let dir = &config.data_dir;
+    let is_of_etcd = config.settings.adopt_etcd_data && exchange::find(dir).is_some();
+    if !DataDir::holds_member(dir) && !is_of_etcd && !adopt::is_adopted(dir) {
         config.discovery.check(config.founding.state)?;
         config.founding.check(&config.name, &config.peers.advertise)?;
         config.founding.check_role(config.labels.role(), &config.discovery)?;
@@ -87,6 +90,7 @@ fn start(
     check_files(&config)?;
     let credentials = credentials::load(&config)?;
     check_ports(&config)?;
+    adopt::set_aside(&config)?;
     loop {
         match live(&config, credentials.clone(), traces.is_some())? {
             Then::End(code) => {
@@ -107,7 +111,7 @@ fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::R
     let token = Token { value: &config.founding.token, is_set: config.token_is_set };
     let mut data_dir = DataDir::open(&config.data_dir, token)?;
     data_dir.hold(config.labels.role())?;
-    wal_dir::prepare(&data_dir, config.wal_dir.as_deref())?;
+    wal_dir::prepare(&data_dir, adopt::wal_dir(config).as_deref())?;
     let tls = tls(config, &data_dir)?;
     if is_traced {
         info!("distributed tracing setup enabled");

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{Error, names, wal};
-use base::{bbolt::Database, proto::etcddisk::Entry};
+use base::bbolt::Database;
 
 /// A data directory of etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,10 +27,10 @@ pub fn find(path: &Path) -> Option<LeftBehind> {
 /// A directory that was opened, only for reading.
 pub(super) struct Opened {
     pub(super) database: Database,
-    /// Entries that the file lacks: all that the log has, as if this member were elected. Even the
-    /// last ones may have been acknowledged, since etcd records later, and without an fsync, that
-    /// they are committed.
-    pub(super) entries: Vec<Entry>,
+    /// With the entries that the file lacks: all that the log has, as if this member were elected.
+    /// Even the last ones may have been acknowledged, since etcd records later, and without an
+    /// fsync, that they are committed.
+    pub(super) wal: wal::Wal,
 }
 
 impl LeftBehind {
@@ -43,10 +43,10 @@ impl LeftBehind {
         while let Some((index, path)) = received.pop() {
             let wal = wal::read(&self.wal, index)?;
             if wal.snapshots.contains(&index) && index <= wal.commit {
-                return Ok(Opened { database: open(&path)?, entries: wal.entries });
+                return Ok(Opened { database: open(&path)?, wal });
             }
         }
-        Ok(Opened { database, entries: wal::read(&self.wal, applied)?.entries })
+        Ok(Opened { database, wal: wal::read(&self.wal, applied)? })
     }
 
     /// Files of received snapshots that are newer than an entry, the newest last.

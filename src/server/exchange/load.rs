@@ -76,7 +76,7 @@ pub fn restore(
         }
         Source::DataDir(left) => {
             let opened = left.open()?;
-            (opened.database, opened.entries)
+            (opened.database, opened.wal.entries)
         }
     };
     let head = load(&database, storage, progress)?;

@@ -12,6 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::Error;
@@ -29,6 +30,10 @@ pub(super) struct Wal {
     pub(super) commit: u64,
     /// Indexes of the snapshots that the log mentions.
     pub(super) snapshots: Vec<u64>,
+    /// Term and index of the last entry, which may be in a snapshot.
+    pub(super) last: (u64, u64),
+    /// An encoded `Metadata`.
+    pub(super) metadata: Bytes,
 }
 
 /// A record's type.
@@ -82,6 +87,7 @@ impl Wal {
         match record.r#type {
             kind::ENTRY => {
                 let entry = Entry::decode(record.data).map_err(bad)?;
+                self.last = (entry.term, entry.index);
                 let Some(place) = entry.index.checked_sub(after.saturating_add(1)) else {
                     return Ok(());
                 };
@@ -96,9 +102,15 @@ impl Wal {
             }
             kind::STATE => self.commit = HardState::decode(record.data).map_err(bad)?.commit,
             kind::SNAPSHOT => {
-                self.snapshots.push(Snapshot::decode(record.data).map_err(bad)?.index);
+                let Snapshot { term, index } = Snapshot::decode(record.data).map_err(bad)?;
+                self.snapshots.push(index);
+                // One that was received and never installed counts for nothing.
+                if index <= after {
+                    self.last = self.last.max((term, index));
+                }
             }
-            kind::METADATA | kind::CRC => {}
+            kind::METADATA => self.metadata = record.data,
+            kind::CRC => {}
             other => return Err(records.damaged(format!("a record of type {other}"))),
         }
         Ok(())

@@ -7,6 +7,7 @@
 
 mod accept;
 mod addresses;
+mod adopting;
 mod dial;
 mod error;
 mod handler;
@@ -36,6 +37,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+pub use adopting::{Claim, Stand, fetch_claim, tell_claim};
 pub use error::{PeerError, SnapshotError};
 pub use handler::{AppendRequests, Arriving, Gate, Handler, SnapshotChunks};
 pub use handshake::{Lane, Refusal};

@@ -20,18 +20,18 @@ use super::{
     wire::{self, Wire},
 };
 use base::{
-    network::{Listener, Stream},
+    network::{Listener, Stream, Tls},
     tls::{self, address},
     types::Format,
 };
 
 /// Connections that have not introduced themselves yet. When one more comes, the oldest is closed,
 /// so that silent connections can't keep members out.
-const HALF_OPEN_MAX: usize = 64;
+pub(super) const HALF_OPEN_MAX: usize = 64;
 
 /// Pause after a failed accept: it fails again at once while the process is out of file
 /// descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A member whose hello was accepted.
 pub(super) struct Admitted {
@@ -138,7 +138,14 @@ async fn accept_tls(
     from: Option<SocketAddr>,
 ) -> io::Result<Stream> {
     let no_tls = || io::Error::other("TLS is not configured");
-    let tls = shared.options.tls.as_ref().ok_or_else(no_tls)?;
+    secured(shared.options.tls.as_ref().ok_or_else(no_tls)?, stream, from).await
+}
+
+pub(super) async fn secured(
+    tls: &Tls,
+    stream: Stream,
+    from: Option<SocketAddr>,
+) -> io::Result<Stream> {
     let stream = TlsAcceptor::from((tls.server)()).accept(stream).await?;
     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     if let (true, Some(certificate), Some(from)) = (tls.check_address, shown, from) {

@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
     Handler,
+    adopting::{self, Claim, Stand},
     dial::{bounded, connect},
 };
 use base::{
@@ -87,18 +88,33 @@ pub(super) async fn serve(
     cluster: ClusterId,
     handler: &dyn Handler,
 ) -> io::Result<()> {
-    while head_end(&received).is_none() {
-        if received.len() > REQUEST_BYTES_MAX || stream.read_buf(&mut received).await? == 0 {
+    read_head(&mut stream, &mut received).await?;
+    let former = list(FORMER_HEADER, handler.former().iter().map(ToString::to_string));
+    let started = list(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
+    let answer = answer(&received, |path| page(path, handler));
+    respond(stream, cluster, &(former + &started), answer).await
+}
+
+pub(super) async fn read_head(stream: &mut Stream, received: &mut BytesMut) -> io::Result<()> {
+    while head_end(received).is_none() {
+        if received.len() > REQUEST_BYTES_MAX || stream.read_buf(received).await? == 0 {
             return Err(io::Error::other("it is no HTTP request"));
         }
     }
-    let (status, body) = answer(&received, handler);
+    Ok(())
+}
+
+/// `headers` are whole lines.
+pub(super) async fn respond(
+    mut stream: Stream,
+    cluster: ClusterId,
+    headers: &str,
+    (status, body): (&str, String),
+) -> io::Result<()> {
     let kind = if status == "200 OK" { "application/json" } else { "text/plain; charset=utf-8" };
     let length = body.len();
-    let former = list(FORMER_HEADER, handler.former().iter().map(ToString::to_string));
-    let started = list(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
     let response = format!(
-        "HTTP/1.1 {status}\r\n{CLUSTER_HEADER}: {cluster}\r\n{former}{started}\
+        "HTTP/1.1 {status}\r\n{CLUSTER_HEADER}: {cluster}\r\n{headers}\
          Content-Type: {kind}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
     );
     stream.write_all(response.as_bytes()).await?;
@@ -111,22 +127,33 @@ fn list(header: &str, items: impl Iterator<Item = String>) -> String {
     if items.is_empty() { String::new() } else { format!("{header}: {}\r\n", items.join(",")) }
 }
 
-/// Status line and body for a request's head.
-fn answer(head: &[u8], handler: &dyn Handler) -> (&'static str, String) {
+fn page(path: &[u8], handler: &dyn Handler) -> Option<String> {
+    match path {
+        b"/version" => Some(handler.version()),
+        b"/members" => {
+            let rows: Vec<Row> = handler.members().into_iter().map(Row::from).collect();
+            Some(serde_json::to_string(&rows).expect("rows of plain fields become JSON") + "\n")
+        }
+        // Whoever knows the members has the state.
+        _ if path == adopting::PAGE.as_bytes() && !handler.members().is_empty() => {
+            Some(Claim { stand: Stand::Won, ..Claim::default() }.page())
+        }
+        _ => None,
+    }
+}
+
+/// Status line and body for a request's head. `page` is given the path.
+pub(super) fn answer(
+    head: &[u8],
+    page: impl FnOnce(&[u8]) -> Option<String>,
+) -> (&'static str, String) {
     let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let mut words = line.split(|byte| *byte == b' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let body = match target.split(|byte| *byte == b'?').next().unwrap_or_default() {
-        b"/version" => handler.version(),
-        b"/members" => {
-            let rows: Vec<Row> = handler.members().into_iter().map(Row::from).collect();
-            serde_json::to_string(&rows).expect("rows of plain fields become JSON") + "\n"
-        }
-        _ => return ("404 Not Found", "404 page not found\n".to_owned()),
-    };
-    match method {
-        b"GET" => ("200 OK", body),
-        _ => ("405 Method Not Allowed", "Method Not Allowed\n".to_owned()),
+    match (page(target.split(|byte| *byte == b'?').next().unwrap_or_default()), method) {
+        (None, _) => ("404 Not Found", "404 page not found\n".to_owned()),
+        (Some(body), b"GET") => ("200 OK", body),
+        (Some(_), _) => ("405 Method Not Allowed", "Method Not Allowed\n".to_owned()),
     }
 }
 
@@ -148,15 +175,20 @@ pub async fn fetch_members(
     tls: Option<&Tls>,
     url: &PeerUrl,
 ) -> Result<Cluster, FetchError> {
-    let response = bounded(FETCH_TIMEOUT, request(network, tls, url)).await;
+    let response = bounded(FETCH_TIMEOUT, request(network, tls, url, "/members")).await;
     let response = response.map_err(|error| FetchError::Io { url: url.clone(), error })?;
     parse(&response).map_err(|reason| FetchError::Answer { url: url.clone(), reason })
 }
 
 /// The whole response. HTTP/1.0, so that its end is the end of the connection.
-async fn request(network: &dyn Network, tls: Option<&Tls>, url: &PeerUrl) -> io::Result<Vec<u8>> {
+pub(super) async fn request(
+    network: &dyn Network,
+    tls: Option<&Tls>,
+    url: &PeerUrl,
+    path: &str,
+) -> io::Result<Vec<u8>> {
     let mut stream = connect(network, tls, url).await?;
-    let request = format!("GET /members HTTP/1.0\r\nHost: {}\r\n\r\n", url.address);
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", url.address);
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut response = Vec::new();
@@ -164,38 +196,54 @@ async fn request(network: &dyn Network, tls: Option<&Tls>, url: &PeerUrl) -> io:
     Ok(response)
 }
 
+/// A whole response of a member that has the page.
+pub(super) struct Page<'a> {
+    head: &'a str,
+    pub(super) cluster: ClusterId,
+    pub(super) body: &'a [u8],
+}
+
+impl Page<'_> {
+    pub(super) fn read(response: &[u8]) -> Result<Page<'_>, String> {
+        if response.len() > RESPONSE_BYTES_MAX {
+            return Err("the answer is too long".to_owned());
+        }
+        let (head, body) = response.split_at(head_end(response).ok_or("no HTTP")?);
+        let head = str::from_utf8(head).map_err(|_| "no HTTP")?;
+        let status =
+            head.lines().next().and_then(|line| line.split(' ').nth(1)).ok_or("no HTTP")?;
+        if status != "200" {
+            return Err(format!("status {status}"));
+        }
+        let cluster = id(field(head, CLUSTER_HEADER).ok_or("no cluster id")?);
+        let cluster = ClusterId(cluster.ok_or("a bad cluster id")?);
+        if field(head, "Content-Length").is_some_and(|length| length != body.len().to_string()) {
+            return Err("the answer was cut off".to_owned());
+        }
+        Ok(Page { head, cluster, body })
+    }
+}
+
+fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    let mut fields = head.split("\r\n").skip(1).filter_map(|line| line.split_once(':'));
+    fields.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+}
+
+fn id(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
 fn parse(response: &[u8]) -> Result<Cluster, String> {
-    if response.len() > RESPONSE_BYTES_MAX {
-        return Err("the answer is too long".to_owned());
-    }
-    let body_at = head_end(response).ok_or("no HTTP")?;
-    let head = str::from_utf8(&response[..body_at]).map_err(|_| "no HTTP")?;
-    let mut lines = head.split("\r\n");
-    let status = lines.next().and_then(|line| line.split(' ').nth(1)).ok_or("no HTTP")?;
-    if status != "200" {
-        return Err(format!("status {status}"));
-    }
-    let field = |name: &str| {
-        let mut fields = lines.clone().filter_map(|line| line.split_once(':'));
-        fields.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    let Page { head, cluster, body } = Page::read(response)?;
+    let ids = |name: &str| -> Option<Vec<u64>> {
+        field(head, name).into_iter().flat_map(|ids| ids.split(',')).map(id).collect()
     };
-    let id = |text: &str| u64::from_str_radix(text, 16);
-    let ids = |name: &str| {
-        let ids = field(name).into_iter().flat_map(|ids| ids.split(',')).map(id);
-        ids.collect::<Result<Vec<u64>, _>>()
-    };
-    let cluster = id(field(CLUSTER_HEADER).ok_or("no cluster id")?);
-    let cluster = cluster.map_err(|_| "a bad cluster id")?;
-    let former = ids(FORMER_HEADER).map_err(|_| "a bad former cluster id")?;
-    let started = ids(STARTED_HEADER).map_err(|_| "a bad id of a member")?;
-    let body = &response[body_at..];
-    if field("Content-Length").is_some_and(|length| length != body.len().to_string()) {
-        return Err("the answer was cut off".to_owned());
-    }
+    let former = ids(FORMER_HEADER).ok_or("a bad former cluster id")?;
+    let started = ids(STARTED_HEADER).ok_or("a bad id of a member")?;
     let rows: Vec<Row> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let members = rows.into_iter().map(Member::from).collect();
     Ok(Cluster {
-        id: ClusterId(cluster),
+        id: cluster,
         former: former.into_iter().map(ClusterId).collect(),
         members,
         started: started.into_iter().map(MemberId).collect(),

@@ -1,0 +1,163 @@
+//! `--adopt-etcd-data`: going on in the data directory of an etcd, as the same member of the same
+//! cluster.
+//!
+//! First etcd's files are set aside, so that its log grows no more. The members then choose the one
+//! whose log goes furthest among a majority, which therefore has all that was acknowledged
+//! (`choice.rs`). That one imports its files; the others start empty, and Raft sends them the
+//! state. Each step can be interrupted, and is taken up again at the next start.
+
+mod aside;
+mod choice;
+
+use std::{fs, io, path::Path, time::Duration};
+
+use anyhow::Context;
+use futures::future::join_all;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use tracing::{info, warn};
+
+pub(super) use aside::{is_adopted, set_aside, wal_dir};
+
+use self::choice::Next;
+use super::identity::Reach;
+use crate::{
+    config::Config,
+    exchange::{self, LeftBehind, Membership, Restored, Source},
+    raft::{
+        self,
+        peers::{Claim, Stand, fetch_claim, tell_claim},
+    },
+    storage::{Format, Place, Storage, off_thread},
+};
+use base::{
+    data_dir::DataDir,
+    network::PeerUrl,
+    types::{Identity, MemberId},
+};
+
+/// Time between two rounds of asking the other members.
+const ROUND: Duration = Duration::from_millis(100);
+
+/// How often the log says who is waited for.
+const TELLING: Duration = Duration::from_secs(10);
+
+/// Returns once this member has the state, or knows that another one has.
+pub(super) async fn adopt(
+    config: &Config,
+    data_dir: &DataDir,
+    reach: &Reach,
+) -> anyhow::Result<Identity> {
+    let left = aside::left_behind(config);
+    let read = left.clone();
+    let membership = off_thread(move || read.membership()).await?;
+    let (identity, dir) = (membership.identity, data_dir.path());
+    let own = Claim { member: identity.member.0, last: membership.last, stand: Stand::Undecided };
+    let claim = watch::Sender::new(aside::claim(dir)?.unwrap_or(own));
+    aside::put_claim(dir, *claim.borrow())?;
+    let (term, index) = membership.last;
+    info!(member = %identity.member, cluster = %identity.cluster, term, index, "adopting etcd's data");
+
+    let told = || *claim.borrow();
+    let mut telling = Vec::new();
+    for listen in &config.peers.listen {
+        let url: PeerUrl = listen.url.as_str().parse().context("--listen-peer-urls")?;
+        let bound = reach.network.bind(&url.address).await;
+        let listener = bound.with_context(|| format!("--listen-peer-urls={url}: cannot listen"))?;
+        let tls = reach.tls.as_ref().filter(|_| url.tls);
+        telling.push(tell_claim(listener, tls, identity.cluster, &told));
+    }
+    let adopting = async {
+        if choose(config, dir, &membership, reach, &claim).await? {
+            import(config, data_dir, left, &membership).await?;
+        } else {
+            info!("the data of another member is adopted; this one copies it");
+        }
+        Ok(identity)
+    };
+    tokio::select! {
+        adopted = adopting => {
+            info!(command = aside::way_back(config, &membership), "to go back to etcd, run this");
+            adopted
+        }
+        _ = join_all(telling), if !config.peers.listen.is_empty() => unreachable!("they tell for ever"),
+    }
+}
+
+/// Whether this member's data is the one that the cluster goes on with.
+async fn choose(
+    config: &Config,
+    dir: &Path,
+    membership: &Membership,
+    reach: &Reach,
+    claim: &watch::Sender<Claim>,
+) -> anyhow::Result<bool> {
+    let Membership { identity, members, .. } = membership;
+    let voters: Vec<u64> = members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
+    let others = members.iter().filter(|member| member.id != identity.member.0);
+    let urls: Vec<PeerUrl> =
+        others.flat_map(|it| &it.peer_ur_ls).filter_map(|url| url.parse().ok()).collect();
+    let mut told = Instant::now();
+    loop {
+        let ask = |url| fetch_claim(&*reach.network, reach.tls.as_ref(), (identity.cluster, url));
+        let claims: Vec<Claim> =
+            join_all(urls.iter().map(ask)).await.into_iter().flatten().collect();
+        let own = *claim.borrow();
+        let next = match config.settings.force_new_cluster {
+            true => Next::Import,
+            false => choice::next(own, &claims, &voters),
+        };
+        let stand = match next {
+            Next::Copy => return Ok(false),
+            Next::Import => Stand::Won,
+            Next::BeFor(member) => Stand::For(member),
+            Next::Wait => own.stand,
+        };
+        if stand != own.stand {
+            // On disk before anybody hears of it.
+            aside::put_claim(dir, Claim { stand, ..own })?;
+            claim.send_replace(Claim { stand, ..own });
+        }
+        if next == Next::Import {
+            return Ok(true);
+        }
+        if told.elapsed() >= TELLING {
+            let is_there = |id| id == own.member || claims.iter().any(|claim| claim.member == id);
+            let missing = members.iter().filter(|it| !is_there(it.id)).map(|it| it.name.as_str());
+            let missing = missing.collect::<Vec<_>>().join(",");
+            warn!(missing, "waiting for more members to be started with --adopt-etcd-data");
+            told = Instant::now();
+        }
+        sleep(ROUND).await;
+    }
+}
+
+async fn import(
+    config: &Config,
+    data_dir: &DataDir,
+    left: LeftBehind,
+    membership: &Membership,
+) -> anyhow::Result<()> {
+    let (state, members) = (data_dir.state(), membership.members.clone());
+    let voters = members.iter().filter(|it| !it.is_learner).map(|it| MemberId(it.id));
+    let restored = Restored {
+        cluster: membership.identity.cluster,
+        membership: raft::founding_membership(voters),
+        members,
+    };
+    let format = Format::of(config.settings.store_format).unwrap_or(Format::NEWEST);
+    let revision = off_thread(move || {
+        // What an interrupted import has left.
+        match fs::remove_dir_all(&state) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+            Ok(()) | Err(_) => {}
+        }
+        let storage = Storage::open_as(Place::Directory(&state), format)?;
+        exchange::restore(Source::DataDir(&left), &storage, None, &restored, &mut |_, _| ())
+    });
+    let revision = revision.await.context("--adopt-etcd-data")?.get();
+    info!(revision, "the data of this member is adopted");
+    Ok(())
+}
