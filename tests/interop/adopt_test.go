@@ -119,3 +119,18 @@ func TestOfSeveralMembersTheOneThatHasMostIsAdopted(t *testing.T) {
 	adopt(t, c.Members[late])
 	expectAll(late, 3)
 }
+
+func TestADirectoryThatEtcdutlHasRestoredIsAdopted(t *testing.T) {
+	t.Parallel()
+	first, saved := startEtcd(t), filepath.Join(t.TempDir(), "etcd.db")
+	etcdctl(t, first.Endpoints(), "", "put", "kept", "1")
+	etcdctl(t, first.Endpoints(), "", "snapshot", "save", saved)
+	c := prepareCluster(t, orrery(t), "http", 3)
+	for _, m := range c.Members {
+		run(t, etcdutl(t), append([]string{"snapshot", "restore", saved}, founding(m)...)...)
+	}
+	check(t, c.Start("--adopt-etcd-data"))
+	for _, m := range c.Members {
+		expect(t, m.Name, etcdctl(t, []string{m.URL()}, "", "get", "kept"), "kept\n1\n")
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -162,6 +163,12 @@ func run(t *testing.T, binary string, arguments ...string) string {
 func orrery(t *testing.T) string { return binaryOf(t, "ORRERY_BIN") }
 
 func etcd(t *testing.T) string { return binaryOf(t, "ETCD") }
+
+// etcdMinor is the 7 of the etcd 3.7 that ETCD names. The tests of connected clusters run with older ones, too.
+var etcdMinor = sync.OnceValue(func() (minor int) {
+	must(fmt.Sscanf(string(must(exec.Command(os.Getenv("ETCD"), "--version").Output())), "etcd Version: 3.%d", &minor))
+	return minor
+})
 
 func binaryOf(t *testing.T, variable string) string {
 	t.Helper()

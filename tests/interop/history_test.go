@@ -280,6 +280,10 @@ func shown(request, answer proto.Message, err error) string {
 		settleTies(request.(*pb.RangeRequest), answer)
 	case *pb.TxnResponse:
 		settleTiesWithin(request.(*pb.TxnRequest), answer)
+	case *pb.HashKVResponse:
+		if etcdMinor() < 6 {
+			answer.HashRevision = 0
+		}
 	case *pb.LeaseTimeToLiveResponse:
 		answer.TTL = min(answer.TTL, 1)
 		slices.SortFunc(answer.Keys, bytes.Compare)

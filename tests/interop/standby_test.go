@@ -189,6 +189,9 @@ func TestAStandbyKeepsItsCopyWhenTheSourceLosesItsData(t *testing.T) {
 func TestUsersFollowBothWays(t *testing.T) {
 	t.Parallel()
 	old, w := startEtcd(t), startWatcher(t, 1, "--bcrypt-cost=4")
+	if etcdMinor() < 5 {
+		t.Skip("etcd 3.4 cannot be given users")
+	}
 	root := func(at *cluster, arguments ...string) {
 		t.Helper()
 		etcdctl(t, at.Endpoints(), "", append(arguments, "--user=root:r")...)

@@ -183,7 +183,8 @@ func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
 	if left := must(client.TimeToLive(ctx, long)); left.GrantedTTL != 1000 || left.TTL > 998 || left.TTL < 800 {
 		t.Fatalf("the long lease has %d of %d seconds", left.TTL, left.GrantedTTL)
 	}
-	floor := must(client.Delete(ctx, "many/", clientv3.WithPrefix())).Header.Revision
+	must(client.Delete(ctx, "many/", clientv3.WithPrefix()))
+	floor := must(client.Put(ctx, "at the floor", "v")).Header.Revision
 	must(client.Compact(ctx, floor))
 	w.expectInStep(old, floor)
 	w.order("delete", "-y")

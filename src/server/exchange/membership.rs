@@ -5,9 +5,16 @@ use serde::Deserialize;
 
 use super::{Error, LeftBehind, names};
 use base::{
-    proto::{etcddisk::Metadata, etcdserverpb::Member},
+    proto::{
+        etcddisk::{ConfChange, Entry, Metadata, conf_change::Type},
+        etcdserverpb::Member,
+    },
     types::{ClusterId, Identity, MemberId},
 };
+
+/// Types of entries.
+const NORMAL: i32 = 0;
+const CHANGE: i32 = 1;
 
 /// What a data directory of etcd says of its cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,44 +29,31 @@ pub struct Membership {
 #[derive(Deserialize)]
 struct MemberJson {
     id: u64,
+    /// Null in a promotion.
     #[serde(rename = "peerURLs", default)]
-    peer_urls: Vec<String>,
+    peer_urls: Option<Vec<String>>,
     #[serde(rename = "isLearner", default)]
     is_learner: bool,
     #[serde(default)]
     name: String,
 }
 
-/// Raft's own list. The bucket of members may have more, from before a restore.
-#[derive(Deserialize)]
-struct ConfState {
-    voters: Option<Vec<u64>>,
-    learners: Option<Vec<u64>>,
-}
-
 impl LeftBehind {
     /// Reads the whole log that is needed, so what is damaged in it shows here.
     pub fn membership(&self) -> Result<Membership, Error> {
         let opened = self.open()?;
-        if let Some(entry) = opened.wal.entries.iter().find(|entry| entry.r#type != 0) {
-            let what = "it changes the members; let etcd run until that is done".to_owned();
-            return Err(Error::Entry { index: entry.index, what });
-        }
         let gap = |what: &str| Error::Gap { path: self.wal.clone(), what: what.to_owned() };
         let ids = Metadata::decode(opened.wal.metadata).ok().filter(|ids| ids.member_id != 0);
         let ids = ids.ok_or_else(|| gap("does not say whose it is"))?;
-        let meta = opened.database.small_bucket(names::META)?;
-        let listed = meta.get(names::CONF_STATE.as_bytes());
-        let listed: Option<ConfState> = listed.map(|row| json(names::META, row)).transpose()?;
-        let listed =
-            listed.map(|it| [it.voters, it.learners].map(Option::unwrap_or_default).concat());
+        // Not Raft's own list in the file: after a restore that is still the former cluster's.
         let mut members = Vec::new();
         for row in opened.database.small_bucket(names::MEMBERS)?.values() {
-            let MemberJson { id, peer_urls, is_learner, name } = json(names::MEMBERS, row)?;
-            if listed.as_ref().is_none_or(|listed| listed.contains(&id)) {
-                let client_ur_ls = Vec::new();
-                members.push(Member { id, name, peer_ur_ls: peer_urls, client_ur_ls, is_learner });
-            }
+            let unreadable = |what: String| Error::Row { bucket: names::MEMBERS, what };
+            members.push(member(row).map_err(|error| unreadable(error.to_string()))?);
+        }
+        for entry in opened.wal.entries.iter().filter(|entry| entry.r#type != NORMAL) {
+            let what = "it is no change of members that etcd makes".to_owned();
+            change(&mut members, entry).ok_or(Error::Entry { index: entry.index, what })?;
         }
         if !members.iter().any(|member| member.id == ids.member_id) {
             return Err(gap("is of a member that its cluster does not have"));
@@ -70,6 +64,51 @@ impl LeftBehind {
     }
 }
 
-fn json<'a, T: Deserialize<'a>>(bucket: &'static str, row: &'a [u8]) -> Result<T, Error> {
-    serde_json::from_slice(row).map_err(|error| Error::Row { bucket, what: error.to_string() })
+fn member(json: &[u8]) -> serde_json::Result<Member> {
+    let MemberJson { id, peer_urls, is_learner, name } = serde_json::from_slice(json)?;
+    let peer_ur_ls = peer_urls.unwrap_or_default();
+    Ok(Member { id, name, peer_ur_ls, client_ur_ls: Vec::new(), is_learner })
+}
+
+/// Makes a change of members that the file may lack; `None` if it can't be read.
+fn change(members: &mut Vec<Member>, entry: &Entry) -> Option<()> {
+    let change = ConfChange::decode(entry.data.clone()).ok().filter(|_| entry.r#type == CHANGE)?;
+    let named = || member(&change.context).ok();
+    let known = members.iter_mut().find(|member| member.id == change.member_id);
+    match (Type::try_from(change.r#type).ok()?, known) {
+        (Type::Remove, _) => members.retain(|member| member.id != change.member_id),
+        (Type::Add | Type::AddLearner, None) => members.push(named()?),
+        // A promotion.
+        (Type::Add, Some(known)) => known.is_learner = false,
+        (Type::Update, Some(known)) => known.peer_ur_ls = named()?.peer_ur_ls,
+        (Type::AddLearner, Some(_)) | (Type::Update, None) => {}
+    }
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_of_members_in_the_log_count() {
+        let mut members = Vec::new();
+        for (kind, member_id, context) in [
+            (Type::Add, 1, r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#),
+            (Type::Add, 2, r#"{"id":2,"peerURLs":["http://b:1"]}"#),
+            (Type::AddLearner, 3, r#"{"id":3,"peerURLs":["http://c:1"],"isLearner":true}"#),
+            (Type::AddLearner, 4, r#"{"id":4,"peerURLs":["http://d:1"],"isLearner":true}"#),
+            (Type::Add, 3, r#"{"id":3,"peerURLs":null,"isPromote":true}"#),
+            (Type::Update, 1, r#"{"id":1,"peerURLs":["http://a:2"]}"#),
+            (Type::Remove, 2, ""),
+        ] {
+            let asked = ConfChange { r#type: kind.into(), member_id, context: context.into() };
+            let data = asked.encode_to_vec().into();
+            change(&mut members, &Entry { r#type: CHANGE, data, ..Entry::default() }).unwrap();
+        }
+        let shown = |it: &Member| format!("{} {} {}", it.name, it.peer_ur_ls[0], it.is_learner);
+        let shown: Vec<String> = members.iter().map(shown).collect();
+        assert_eq!(shown, ["a http://a:2 false", " http://c:1 false", " http://d:1 true"]);
+        assert_eq!(change(&mut members, &Entry { r#type: 2, ..Entry::default() }), None);
+    }
 }
