@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures::stream;
+use nix::sys::statvfs::fstatvfs;
 use sha2::{Digest, Sha256};
 use tonic::Streaming;
 
@@ -20,6 +21,9 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Bytes that are written at once.
 const WRITTEN_BYTES: usize = 4 << 20;
+
+/// Room on the disk that the file leaves to the log and the state.
+const ROOM_BYTES: u64 = 256 << 20;
 
 /// The SHA-256 that follows the file.
 const DIGEST_BYTES: usize = 32;
@@ -64,6 +68,10 @@ impl Link {
 }
 
 fn append((mut file, mut digest): (File, Sha256), part: &[u8]) -> io::Result<(File, Sha256)> {
+    let disk = fstatvfs(&file)?;
+    if disk.blocks_available().saturating_mul(disk.fragment_size()) < ROOM_BYTES {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
     digest.update(part);
     file.write_all(part)?;
     Ok((file, digest))

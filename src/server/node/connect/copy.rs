@@ -18,6 +18,7 @@ const PARTS_AT_ONCE: usize = 8;
 
 impl Duty {
     pub(super) async fn copy(&self, link: &Link) -> Result<(), Trouble> {
+        self.parts.space.check_alarm(1).await?;
         info!(name = self.begun.name, "copying a snapshot of a connected cluster");
         self.progress.send_modify(|progress| progress.copied_bytes = 0);
         let received = Arc::new(self.receive(link).await?);

@@ -28,7 +28,11 @@ use base::{
 /// Least pause before work that has failed begins again.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The same after the histories were found to differ: finding out again takes two hashes.
+/// The same where that is costly for the source, and nothing changes soon: it sends a snapshot or
+/// its history again.
+const RETRY_COSTLY: Duration = Duration::from_secs(10);
+
+/// The same after the histories were found to differ, at least: finding out again takes two hashes.
 const RETRY_APART: Duration = Duration::from_secs(1);
 
 /// Rows of an unfinished copy that one command removes.
@@ -59,6 +63,8 @@ pub(super) struct Progress {
     pub(super) copies: u32,
     /// The last revision of ours that the source has; `None` while that is in doubt.
     pub(super) replayed: Option<i64>,
+    /// The last one that it is known to have had, which need not be compared again.
+    pub(super) confirmed: i64,
     /// The compaction floor and the users that the source has been given.
     pub(super) floor_there: i64,
     pub(super) users_there: Option<auth::table::State>,
@@ -70,7 +76,8 @@ impl Duty {
         match self.begun.stage() {
             Stage::Leaving => {
                 while let Err(trouble) = self.leave().await {
-                    self.after(trouble).await;
+                    self.note(trouble).await;
+                    sleep(RETRY).await;
                 }
             }
             stage if stage.follows() => self.again_and_again(|| self.follow()).await,
@@ -85,13 +92,29 @@ impl Duty {
         F: Future<Output = Result<Infallible, Trouble>>,
     {
         loop {
+            let (begun, was_apart) = (Instant::now(), self.is_apart());
             let Err(trouble) = Box::pin(work()).await;
-            self.after(trouble).await;
+            let pause = match trouble {
+                Trouble::Apart(_) => RETRY_APART,
+                Trouble::Alarm | Trouble::Disk(_) | Trouble::Snapshot(_) => RETRY_COSTLY,
+                _ => RETRY,
+            };
+            self.note(trouble).await;
+            if was_apart && pause == RETRY_APART {
+                rest(begun, pause).await;
+            } else {
+                sleep(pause).await;
+            }
         }
     }
 
-    /// Tells of a trouble if it is new, and waits until it is time to try again.
-    async fn after(&self, trouble: Trouble) {
+    fn is_apart(&self) -> bool {
+        !self.parts.connections.borrow().standby.apart.is_empty()
+    }
+
+    /// Logs a trouble if it is new. Of reasons to be apart the first is kept, since later ones
+    /// follow from it; if it can't be noted now, it is found again.
+    async fn note(&self, trouble: Trouble) {
         let (name, text) = (&self.begun.name, trouble.to_string());
         self.progress.send_modify(|progress| {
             if progress.trouble != text {
@@ -99,19 +122,13 @@ impl Duty {
             }
             progress.trouble.clone_from(&text);
             (progress.replayed, progress.floor_there) = (None, 0);
+            if !matches!(trouble, Trouble::Source(_)) {
+                progress.confirmed = 0;
+            }
         });
-        if !matches!(trouble, Trouble::Apart(_)) {
-            return sleep(RETRY).await;
-        }
-        self.note_apart(text).await;
-        sleep(RETRY_APART).await;
-    }
-
-    /// The first reason is kept, since later ones follow from it. If it can't be noted now, it is
-    /// found again.
-    pub(super) async fn note_apart(&self, apart: String) {
-        if self.parts.connections.borrow().standby.apart.is_empty() {
-            let _ = self.mirror(Change::Recognised(Recognised { apart, cluster_id: 0 })).await;
+        if matches!(trouble, Trouble::Apart(_)) && !self.is_apart() {
+            let found = Recognised { apart: text, cluster_id: 0 };
+            let _ = self.mirror(Change::Recognised(found)).await;
         }
     }
 

@@ -43,7 +43,9 @@ impl Duty {
         check_level(&view, there.revision)?;
         drop(view);
         let is_doubted = !standby.apart.is_empty() || there.cluster_id != standby.cluster_id;
-        if is_doubted || there.revision != standby.moved_at {
+        let is_known =
+            [standby.moved_at, self.progress.borrow().confirmed].contains(&there.revision);
+        if is_doubted || !is_known {
             self.push_floor(&link, there.revision).await?;
             if self.compare(&link, Some(there.revision)).await? == Verdict::Unknown {
                 return Err(Trouble::Uncompared);
@@ -52,7 +54,7 @@ impl Duty {
         if is_doubted {
             self.recognised(there.cluster_id).await?;
         }
-        self.progress.send_modify(|progress| progress.replayed = Some(there.revision));
+        self.note_replayed(there.revision);
         self.untroubled();
         tokio::select! {
             ended = self.repeat(&link, there.revision) => ended,
@@ -80,8 +82,12 @@ impl Duty {
             done += i64::try_from(sent.done).expect("a window is small");
             // The source takes them in any order, and refuses those that come too early.
             window = (sent.done * 2).clamp(1, WINDOW_MAX);
-            self.progress.send_modify(|progress| progress.replayed = Some(done));
+            self.note_replayed(done);
         }
+    }
+
+    fn note_replayed(&self, revision: i64) {
+        self.progress.send_modify(|now| (now.replayed, now.confirmed) = (Some(revision), revision));
     }
 
     async fn grant_named(&self, link: &Link, ids: Vec<LeaseId>) -> Result<(), Trouble> {
