@@ -35,7 +35,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
 	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
-.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets interop jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets interop jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 peers: ## build the etcd to compare with (a minute; then cached)
@@ -94,6 +94,9 @@ house-targets: ## the same for the server, the tools, and what is new (ROWS=serv
 
 writes-targets: ## what becomes of writes when a leader is lost, beside what may (ROWS=kill,isolate,calm,seeds,faults,drill,speed; hours)
 	@benches/writes/targets.sh $(subst $(comma), ,$(ROWS))
+
+connect-targets: ## a control plane that moves here from etcd and back, beside what may happen (ROWS=switch,kills,copy; half an hour)
+	@server=$(SHIPPED_BIN) && benches/connect/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
 bench-parts: ## what applying, ranges and log appends cost by themselves
 	cargo bench --bench apply --bench range --bench log_append

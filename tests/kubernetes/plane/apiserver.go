@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -159,6 +160,14 @@ func (s *APIServer) Restart(ctx context.Context) error {
 		return err
 	}
 	return s.await(ctx)
+}
+
+// MoveTo starts the API server again with other endpoints for its storage.
+func (s *APIServer) MoveTo(ctx context.Context, endpoints []string) error {
+	isOld := func(argument string) bool { return strings.HasPrefix(argument, "--etcd-servers=") }
+	s.program.Arguments = append(slices.DeleteFunc(s.program.Arguments, isOld),
+		Storage{Endpoints: endpoints}.flags()...)
+	return s.Restart(ctx)
 }
 
 func (s *APIServer) failed() []string {

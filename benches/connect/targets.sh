@@ -1,0 +1,27 @@
+#!/bin/bash
+# A real control plane moves here from etcd and back, beside what may happen: `make connect-targets`. Nothing else
+# should run meanwhile. Exit status 1: a target is missed.
+#
+#   targets.sh SERVER ETCD [ROW...]
+#
+#   switch   ten cutovers and rollbacks under load (4 minutes)
+#   kills    fifty members killed in a switch (15 minutes)
+#   copy     1 GiB from connect until it is in step (3 minutes)
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+table=benches/connect/RESULTS.md
+. benches/rows.sh
+server=$(realpath "$1") etcd=$(realpath "$2")
+rows=("${@:3}")
+[ ${#rows[@]} -gt 0 ] || rows=(switch kills copy)
+
+for name in "${rows[@]}"; do
+    # The lock is the one that benches and fault tests take.
+    figures=$(flock "${TMPDIR:-/tmp}/orrery-heavy.lock" \
+        tests/kubernetes/run.sh connect -server "$server" -etcd "$etcd" "$name") || missed=1
+    while IFS=$'\t' read -r what value relation target unit; do
+        [ -z "$what" ] || row "$what" "$value" "$relation" "$target" "$unit"
+    done <<<"$figures"
+done
+exit "$missed"

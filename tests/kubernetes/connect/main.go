@@ -1,0 +1,81 @@
+// Connect moves a real control plane from etcd to Orrery and back, and prints what its clients have noticed:
+// one line for each figure, with tabs between what it is, its value, a comparison, the target and the unit.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log"
+	"os/signal"
+	"syscall"
+	"time"
+
+	"orrery.invalid/tests/kubernetes/plane"
+)
+
+// options are the programs, and how much there is of everything.
+type options struct {
+	binaries, server, etcd, home string
+	nodes, rate, switches, kills int
+	copyMiB                      int
+}
+
+func main() {
+	var o options
+	flag.StringVar(&o.binaries, "binaries", "", "`directory` of Kubernetes' programs")
+	flag.StringVar(&o.server, "server", "", "Orrery's `binary`")
+	flag.StringVar(&o.etcd, "etcd", "", "etcd's `binary`")
+	flag.StringVar(&o.home, "home", "", "`directory` that keeps data and logs; none by default")
+	flag.IntVar(&o.nodes, "nodes", 500, "fake nodes")
+	flag.IntVar(&o.rate, "rate", 500, "writes a second through the API server")
+	flag.IntVar(&o.switches, "switches", 10, "cutovers, and as many rollbacks")
+	flag.IntVar(&o.kills, "kills", 50, "members that are killed in a switch")
+	flag.IntVar(&o.copyMiB, "copy", 1024, "MiB of data for the row copy")
+	flag.Parse()
+	ctx, end := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
+	defer end()
+	if err := measure(ctx, o, flag.Args()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func measure(ctx context.Context, o options, rows []string) error {
+	for _, name := range rows {
+		measure, isKnown := map[string]func(context.Context, *sides) error{
+			"switch": measureSwitches, "kills": measureKills, "copy": measureCopy,
+		}[name]
+		if !isKnown {
+			return fmt.Errorf("%s is none of switch, kills and copy", name)
+		}
+		if err := inNewSides(ctx, o, name, measure); err != nil {
+			return fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+func inNewSides(ctx context.Context, o options, name string, measure func(context.Context, *sides) error) error {
+	if o.home != "" {
+		o.home += "/" + name
+	}
+	home, remove, err := plane.MakeHome(o.home)
+	if err != nil {
+		return err
+	}
+	defer remove()
+	o.home = home
+	s := &sides{options: o}
+	defer s.end()
+	if err := s.start(); err != nil {
+		return err
+	}
+	return measure(ctx, s)
+}
+
+func row(what string, value any, comparison string, target any, unit string) {
+	if took, isTime := value.(time.Duration); isTime {
+		value = fmt.Sprintf("%.2f", took.Seconds())
+	}
+	fmt.Printf("%s\t%v\t%s\t%v\t%s\n", what, value, comparison, target, unit)
+}

@@ -1,0 +1,157 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/client-go/informers"
+	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/tools/cache"
+)
+
+// Each writer counts in a ConfigMap of its own, so often in a second.
+const writesEach = 5
+
+const namespace = "default"
+
+// traffic is writers that count, and an informer that must see every number once.
+type traffic struct {
+	client *kubernetes.Clientset
+	stop   context.CancelFunc
+	ended  sync.WaitGroup
+
+	// Requests that failed, acknowledged writes that were not there afterwards, events that were lost or
+	// repeated, and watches of the informer that ended.
+	failed, lost, wrongEvents, relisted atomic.Int64
+
+	mutex        sync.Mutex
+	acknowledged []time.Time
+	// The last number of each writer, and that which the informer has seen.
+	written, seen map[string]int
+}
+
+func startTraffic(ctx context.Context, client *kubernetes.Clientset, rate int) (*traffic, error) {
+	t := &traffic{client: client, written: map[string]int{}, seen: map[string]int{}}
+	factory := informers.NewSharedInformerFactoryWithOptions(client, 0, informers.WithNamespace(namespace))
+	informer := factory.Core().V1().ConfigMaps().Informer()
+	if err := informer.SetWatchErrorHandler(func(*cache.Reflector, error) { t.relisted.Add(1) }); err != nil {
+		return nil, err
+	}
+	if _, err := informer.AddEventHandler(cache.ResourceEventHandlerFuncs{UpdateFunc: t.sees}); err != nil {
+		return nil, err
+	}
+	factory.Start(ctx.Done())
+	factory.WaitForCacheSync(ctx.Done())
+	var writing context.Context
+	writing, t.stop = context.WithCancel(ctx)
+	for writer := range rate / writesEach {
+		name := metav1.ObjectMeta{Name: fmt.Sprint("counter-", writer)}
+		counter, err := client.CoreV1().ConfigMaps(namespace).Create(ctx, &corev1.ConfigMap{ObjectMeta: name}, metav1.CreateOptions{})
+		if err != nil {
+			return nil, err
+		}
+		t.ended.Go(func() { t.count(ctx, writing, counter) })
+	}
+	return t, nil
+}
+
+func number(counter *corev1.ConfigMap) int {
+	// None stands for 0.
+	number, _ := strconv.Atoi(counter.Data["number"])
+	return number
+}
+
+func (t *traffic) sees(before, now any) {
+	counter := now.(*corev1.ConfigMap)
+	if !strings.HasPrefix(counter.Name, "counter-") {
+		return
+	}
+	if number(counter) != number(before.(*corev1.ConfigMap))+1 {
+		t.wrongEvents.Add(1)
+	}
+	t.mutex.Lock()
+	defer t.mutex.Unlock()
+	t.seen[counter.Name] = number(counter)
+}
+
+// count writes each number on top of the version that was acknowledged last, so a lost one shows at once.
+func (t *traffic) count(ctx, writing context.Context, counter *corev1.ConfigMap) {
+	maps, turns := t.client.CoreV1().ConfigMaps(namespace), time.NewTicker(time.Second/writesEach)
+	defer turns.Stop()
+	for ; writing.Err() == nil; <-turns.C {
+		next := counter.DeepCopy()
+		next.Data = map[string]string{"number": strconv.Itoa(number(counter) + 1)}
+		written, err := maps.Update(ctx, next, metav1.UpdateOptions{})
+		if err == nil {
+			counter = written
+			t.mutex.Lock()
+			t.acknowledged, t.written[counter.Name] = append(t.acknowledged, time.Now()), number(counter)
+			t.mutex.Unlock()
+			continue
+		}
+		if t.failed.Add(1) <= 3 {
+			log.Print("a write has failed: ", err)
+		}
+		if stored, err := maps.Get(ctx, counter.Name, metav1.GetOptions{}); err == nil {
+			t.lost.Add(int64(max(0, number(counter)-number(stored))))
+			counter = stored
+		}
+	}
+}
+
+// longestGap is the longest time without an acknowledged write since a moment, and how many there were.
+func (t *traffic) longestGap(since time.Time) (gap time.Duration, writes int) {
+	t.mutex.Lock()
+	defer t.mutex.Unlock()
+	last := since
+	for _, at := range t.acknowledged {
+		if at.After(since) {
+			gap, last, writes = max(gap, at.Sub(last)), at, writes+1
+		}
+	}
+	return max(gap, time.Since(last)), writes
+}
+
+// finish ends the writes, and looks for the last ones in the store and at the informer.
+func (t *traffic) finish(ctx context.Context) error {
+	t.stop()
+	t.ended.Wait()
+	stored, err := t.client.CoreV1().ConfigMaps(namespace).List(ctx, metav1.ListOptions{})
+	if err != nil {
+		return err
+	}
+	for _, counter := range stored.Items {
+		t.lost.Add(int64(max(0, t.written[counter.Name]-number(&counter))))
+	}
+	return until(ctx, func() error {
+		t.mutex.Lock()
+		defer t.mutex.Unlock()
+		for name, written := range t.written {
+			if t.seen[name] < written {
+				return fmt.Errorf("the informer has %s at %d of %d", name, t.seen[name], written)
+			}
+		}
+		return nil
+	})
+}
+
+// metric sums the API server's own counters of a name.
+func (t *traffic) metric(ctx context.Context, name string) (sum int64, err error) {
+	page, err := t.client.RESTClient().Get().AbsPath("/metrics").DoRaw(ctx)
+	for line := range strings.Lines(string(page)) {
+		if strings.HasPrefix(line, name+"{") {
+			fields := strings.Fields(line)
+			value, _ := strconv.ParseFloat(fields[len(fields)-1], 64)
+			sum += int64(value)
+		}
+	}
+	return sum, err
+}
