@@ -268,7 +268,7 @@ async fn a_member_with_a_later_format_of_connections_is_told_so() {
     let mut peer = TcpStream::connect(cluster.peer_address(0)).unwrap();
     peer.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut hello = b"\0orrery\n".to_vec();
-    hello.extend(3_u16.to_le_bytes());
+    hello.extend(9_u16.to_le_bytes());
     hello.extend(6_u16.to_le_bytes());
     hello.extend(*b"future");
     hello.extend(crc32c::crc32c(&hello).to_le_bytes());
@@ -276,7 +276,7 @@ async fn a_member_with_a_later_format_of_connections_is_told_so() {
     let mut answer = Vec::new();
     // It may as well be a reset: the member has nothing more to say.
     let _ = peer.read_to_end(&mut answer);
-    assert_eq!(answer.get(..10), Some(&b"\0orrery\n\x02\0"[..]), "{answer:?}");
+    assert_eq!(answer.get(..10), Some(&b"\0orrery\n\x03\0"[..]), "{answer:?}");
     let text = String::from_utf8_lossy(&answer);
     assert!(text.contains("its connections have a newer format"), "{text}");
 }
