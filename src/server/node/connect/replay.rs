@@ -3,7 +3,7 @@
 
 mod txns;
 
-use std::{convert::Infallible, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,17 +21,20 @@ use base::{
     types::{LeaseId, Revision},
 };
 
-/// Transactions that are under way at once, at most.
-const WINDOW_MAX: usize = 128;
+/// Revisions in a chain. The source's work for each grows with their number.
+const CHAIN_MAX: usize = 16;
 
 /// Time between two looks at the source, and how long the replay waits for a revision at a time.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// What became of transactions that were sent together.
+/// What became of a chain.
+#[derive(Default)]
 struct Sent {
-    /// So many of them, from the first on, have made their revisions.
-    done: usize,
+    /// Revisions that it has made.
+    done: i64,
     lacks_lease: bool,
+    /// Why it is more than the source's flags allow.
+    too_much: Option<source::Error>,
 }
 
 impl Duty {
@@ -65,23 +68,28 @@ impl Duty {
 
     /// Repeats all revisions after `done`.
     async fn repeat(&self, link: &Link, mut done: i64) -> Result<Infallible, Trouble> {
-        let mut window = 1;
+        let mut most = CHAIN_MAX;
         loop {
             if self.reach(done + 1, LOOK).await.is_err() {
                 continue;
             }
             let (view, _) = self.now(Freshness::Any).await?;
             check_level(&view, done)?;
-            let next =
-                off_thread(move || ahead_if(true, || txns::after(&view, done, window))).await?;
-            let answers = join_all(next.txns.into_iter().map(|txn| link.call(txn))).await;
+            let chain =
+                off_thread(move || ahead_if(true, || txns::after(&view, done, most))).await?;
+            let answers =
+                join_all((0..chain.revisions).map(|_| link.call(chain.txn.clone()))).await;
             let sent = Sent::of(answers, done)?;
-            if sent.lacks_lease {
-                self.grant_named(link, next.leases).await?;
+            done += sent.done;
+            match sent.too_much {
+                Some(error) if chain.revisions == 1 => {
+                    let revision = done + 1;
+                    return Err(Trouble::Apart(format!("it refuses revision {revision}: {error}")));
+                }
+                Some(_) => most = chain.revisions / 2,
+                None if sent.lacks_lease => self.grant_named(link, chain.leases).await?,
+                None => {}
             }
-            done += i64::try_from(sent.done).expect("a window is small");
-            // The source takes them in any order, and refuses those that come too early.
-            window = (sent.done * 2).clamp(1, WINDOW_MAX);
             self.note_replayed(done);
         }
     }
@@ -90,7 +98,7 @@ impl Duty {
         self.progress.send_modify(|now| (now.replayed, now.confirmed) = (Some(revision), revision));
     }
 
-    async fn grant_named(&self, link: &Link, ids: Vec<LeaseId>) -> Result<(), Trouble> {
+    async fn grant_named(&self, link: &Link, ids: BTreeSet<LeaseId>) -> Result<(), Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
         let mut named = Vec::new();
         for id in ids {
@@ -165,28 +173,27 @@ fn of_its_own(from: i64) -> Trouble {
 }
 
 impl Sent {
-    /// `before` is the revision that the first transaction follows.
+    /// `before` is the revision that the chain follows.
     fn of(answers: Vec<Result<TxnResponse, source::Error>>, before: i64) -> Result<Sent, Trouble> {
-        let mut done = 0;
-        for (answer, revision) in answers.into_iter().zip(before + 1..) {
-            let answer = match answer {
-                Err(error) if error.says("lease not found") => {
-                    return Ok(Sent { done, lacks_lease: true });
-                }
+        let number = |count| i64::try_from(count).expect("a chain is short");
+        let (last, mut sent) = (before + number(answers.len()), Sent::default());
+        for answer in answers {
+            match answer {
+                Err(error) if error.says("lease not found") => sent.lacks_lease = true,
                 Err(error) if error.says("too many operations") || error.says("large") => {
-                    return Err(Trouble::Apart(format!("it refuses revision {revision}: {error}")));
+                    sent.too_much = Some(error);
                 }
-                answer => answer?,
-            };
-            let made = answer.header.unwrap_or_default().revision;
-            match answer.succeeded {
-                true if made == revision => done += 1,
-                true => return Err(of_its_own(revision)),
-                // Nothing was to come before it. An earlier leader's may have, so that is compared.
-                false if done == 0 => return Err(Trouble::Uncompared),
-                false => break,
+                Err(error) => return Err(error.into()),
+                Ok(answer) => {
+                    // An earlier leader's chain may have come first, so that is compared.
+                    let due = last - number(txns::made(&answer).ok_or(Trouble::Uncompared)?);
+                    if answer.header.unwrap_or_default().revision != due {
+                        return Err(of_its_own(due));
+                    }
+                    sent.done += 1;
+                }
             }
         }
-        Ok(Sent { done, lacks_lease: false })
+        Ok(sent)
     }
 }

@@ -3,10 +3,15 @@
 //! etcd can't be asked to write at a given revision, and takes concurrent requests in any order. So
 //! each transaction compares: its own first key must be as it was before, so that it has its effect
 //! once; and a key must be as the revision before has left it, so that it comes in its turn.
+//!
+//! One at a time, each would wait for the disks of a quorum. So those of several revisions are
+//! chained, each the `else` of the next. The chain makes whichever revision is due, and is sent once
+//! for each of them, in any order.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use prost::Message;
 
 use crate::{
     mvcc::{self, Change},
@@ -16,16 +21,19 @@ use base::{
     proto::{
         etcdserverpb::{
             Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+            TxnResponse,
             compare::{CompareTarget, TargetUnion},
             request_op::Request,
+            response_op::Response,
         },
         mvccpb::KeyValue,
     },
     types::{KeyRange, LeaseId, Revision},
 };
 
-/// Bytes of revisions that are read at once, and one revision more.
-const READ_BYTES: usize = 256 << 10;
+/// Bytes of revisions in a chain, unless the first alone has more. The source is sent them once for
+/// each revision.
+const CHAIN_BYTES: usize = 64 << 10;
 
 /// Operations that etcd allows in a transaction, unless a flag says otherwise.
 const OPERATIONS_MAX: usize = 128;
@@ -34,36 +42,65 @@ const OPERATIONS_MAX: usize = 128;
 /// levels hold 74,088.
 const NESTED_MAX: usize = OPERATIONS_MAX / 3;
 
-/// Transactions that can be sent together, in order.
-#[derive(Default)]
-pub(super) struct Txns {
-    pub(super) txns: Vec<TxnRequest>,
-    /// All that they name.
-    pub(super) leases: Vec<LeaseId>,
+/// A transaction that makes the next of some revisions.
+pub(super) struct Chain {
+    pub(super) txn: TxnRequest,
+    /// How many those are, and so how often it is to be sent.
+    pub(super) revisions: usize,
+    /// All that it names.
+    pub(super) leases: BTreeSet<LeaseId>,
 }
 
-/// Those for up to `most` revisions after one that the source has.
-pub(super) fn after(view: &View, done: i64, most: usize) -> Result<Txns, mvcc::Error> {
+/// That for up to `most` revisions after one that the source has.
+pub(super) fn after(view: &View, done: i64, most: usize) -> Result<Chain, mvcc::Error> {
     let from = Revision::from_wire(done + 1).expect("the source has a revision");
     let all = KeyRange::From(Bytes::new());
-    let (changes, _) = view.keys().history(&[all], from, READ_BYTES)?;
-    let (mut txns, mut leases, mut turn) = (Vec::new(), BTreeSet::new(), None);
+    let (changes, _) = view.keys().history(&[all], from, CHAIN_BYTES)?;
+    let mut chain = Chain { txn: TxnRequest::default(), revisions: 0, leases: BTreeSet::new() };
+    let (mut turn, mut bytes, mut allowed) = (None, 0, 0);
     for Change { revision, events } in changes.into_iter().take(most) {
         let kvs: Vec<KeyValue> = events.into_iter().filter_map(|event| event.kv).collect();
         let Some(first) = kvs.first() else { break };
         let before = view.keys().before(&first.key, revision)?.map_or(0, |kv| kv.mod_revision);
         let compare = turn.take().into_iter().chain([changed_at(&first.key, before)]).collect();
         let success = nested(operations(view, revision, &kvs)?);
-        txns.push(TxnRequest { compare, success, failure: Vec::new() });
-        leases.extend(kvs.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)));
+        let mut txn = TxnRequest { compare, success, failure: Vec::new() };
+        (bytes, allowed) = (bytes + txn.encoded_len(), allowed + allowance(&txn));
+        if chain.revisions > 0 {
+            if bytes > CHAIN_BYTES || allowed > OPERATIONS_MAX {
+                break;
+            }
+            txn.failure = nested(vec![Request::RequestTxn(chain.txn)]);
+        }
+        (chain.txn, chain.revisions) = (txn, chain.revisions + 1);
+        chain.leases.extend(kvs.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)));
         turn = match kvs.iter().find(|kv| is_put(kv)) {
             Some(put) => Some(changed_at(&put.key, revision.get())),
             None if before <= done => Some(changed_at(&first.key, 0)),
-            // The key is also missing before a transaction that is under way has made it.
+            // The key is also missing before an earlier link of the chain has made it.
             None => break,
         };
     }
-    Ok(Txns { txns, leases: leases.into_iter().collect() })
+    Ok(chain)
+}
+
+/// By how many revisions the one that a chain has made lies before its last; `None` if it has made
+/// none.
+pub(super) fn made(answer: &TxnResponse) -> Option<usize> {
+    match answer.responses.first().and_then(|first| first.response.as_ref()) {
+        _ if answer.succeeded => Some(0),
+        Some(Response::ResponseTxn(earlier)) => Some(made(earlier)? + 1),
+        _ => None,
+    }
+}
+
+/// What a transaction needs of [`OPERATIONS_MAX`], as etcd counts it.
+fn allowance(txn: &TxnRequest) -> usize {
+    let nested = txn.success.iter().chain(&txn.failure).filter_map(|it| match &it.request {
+        Some(Request::RequestTxn(nested)) => Some(allowance(nested)),
+        _ => None,
+    });
+    txn.compare.len().max(txn.success.len()).max(txn.failure.len()) + nested.max().unwrap_or(0)
 }
 
 fn is_put(kv: &KeyValue) -> bool {

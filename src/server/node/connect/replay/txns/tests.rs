@@ -1,10 +1,10 @@
-//! The transactions are sent to a second store, in order and out of it, once and again.
+//! The transactions are sent to a second store, as a source would take them.
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::{
-    state_machine::{Entry, Payload, StateMachine},
+    state_machine::{Entry, Payload, Reply, StateMachine},
     storage::{Place, Storage},
 };
 use base::{
@@ -20,11 +20,12 @@ impl Store {
         Store(storage.clone(), StateMachine::open(storage).unwrap())
     }
 
-    fn txn(&mut self, txn: TxnRequest) {
+    fn txn(&mut self, txn: TxnRequest) -> TxnResponse {
         let command = Command { operation: Some(Operation::Txn(txn)), ..Command::default() };
         let id = LogId { term: 1, node: 1, index: 1 };
         let applied = self.1.apply(vec![Entry { id, payload: Payload::Command(command) }]);
-        applied.unwrap().remove(0).reply.unwrap();
+        let Ok(Reply::Txn(answer)) = applied.unwrap().remove(0).reply else { panic!() };
+        answer
     }
 
     fn change(&mut self, operations: impl IntoIterator<Item = Request>) {
@@ -57,40 +58,43 @@ fn delete(key: &str, range_end: &str) -> Request {
 }
 
 #[test]
-fn transactions_that_come_in_any_order_make_the_same_history() {
+fn a_chain_makes_one_revision_each_time_it_is_sent() {
     for seed in 0..20 {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut ours, mut source) = (Store::new(), Store::new());
         while ours.revision() < 60 {
-            let key = random.random_range(0..3).to_string();
+            let key = random.random_range(0..3 + seed).to_string();
             ours.change([if random.random_bool(0.5) { put(key) } else { delete(&key, "") }]);
         }
         while source.revision() < ours.revision() {
-            let mut txns = after(&ours.view(), source.revision(), 8).unwrap().txns;
-            txns.shuffle(&mut random);
-            txns.into_iter().for_each(|txn| source.txn(txn));
+            let chain = after(&ours.view(), source.revision(), 16).unwrap();
+            for left in (0..chain.revisions).rev() {
+                assert_eq!(made(&source.txn(chain.txn.clone())), Some(left));
+            }
             source.expect_history_of(&ours);
         }
     }
 }
 
 #[test]
-fn a_transaction_that_is_sent_twice_has_its_effect_once() {
+fn a_chain_that_is_sent_too_often_has_no_further_effect() {
     let (mut ours, mut source) = (Store::new(), Store::new());
     (0..2).for_each(|_| ours.change([put("k".to_owned())]));
-    for txn in after(&ours.view(), 1, 2).unwrap().txns {
-        (0..2).for_each(|_| source.txn(txn.clone()));
-    }
-    assert_eq!(source.revision(), 3);
+    let chain = after(&ours.view(), 1, 2).unwrap();
+    let made = [(); 4].map(|()| made(&source.txn(chain.txn.clone())));
+    assert_eq!((made, source.revision()), ([Some(1), Some(0), None, None], 3));
 }
 
-/// The allowance that a transaction needs, as etcd counts it.
-fn allowance(txn: &TxnRequest) -> usize {
-    let nested = txn.success.iter().filter_map(|operation| match &operation.request {
-        Some(Request::RequestTxn(nested)) => Some(allowance(nested)),
-        _ => None,
-    });
-    txn.success.len() + nested.max().unwrap_or(0)
+#[test]
+fn a_chain_ends_where_the_source_would_refuse_it() {
+    let length = |change: fn(usize) -> Vec<Request>| {
+        let mut ours = Store::new();
+        (0..20).for_each(|number| ours.change(change(number)));
+        after(&ours.view(), 1, 16).unwrap().revisions
+    };
+    assert_eq!(length(|number| vec![put(number.to_string())]), 16);
+    assert_eq!(length(|_| (0..50).map(|key| put(key.to_string())).collect()), 2);
+    assert_eq!(length(|_| vec![put("k".repeat(CHAIN_BYTES))]), 1);
 }
 
 #[test]
@@ -103,7 +107,7 @@ fn large_revisions_fit_into_what_etcd_allows() {
     ours.change([delete("k", "k1700"), delete("k1700\0", "l"), put("k1700".to_owned())]);
     let mut operations = Vec::new();
     while source.revision() < ours.revision() {
-        let txn = after(&ours.view(), source.revision(), 1).unwrap().txns.remove(0);
+        let txn = after(&ours.view(), source.revision(), 1).unwrap().txn;
         operations.push(allowance(&txn));
         source.txn(txn);
     }
