@@ -7,6 +7,7 @@
 #   switch   ten cutovers and rollbacks under load (4 minutes)
 #   kills    fifty members killed in a switch (15 minutes)
 #   copy     1 GiB from connect until it is in step (3 minutes)
+#   prefix   ten cutovers and rollbacks of one custom kind (3 minutes)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -14,7 +15,7 @@ table=benches/connect/RESULTS.md
 . benches/rows.sh
 server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")
-[ ${#rows[@]} -gt 0 ] || rows=(switch kills copy)
+[ ${#rows[@]} -gt 0 ] || rows=(switch kills copy prefix)
 
 for name in "${rows[@]}"; do
     # The lock is the one that benches and fault tests take.

@@ -1,7 +1,11 @@
 //! Connected clusters as they are replicated: how each is reached, and what this cluster is to the
 //! one whose data it holds.
 
+pub mod prefix;
+
 use prost::Message;
+
+pub use prefix::{NamesKeys, Side};
 
 use crate::storage::{
     Batch, Error, Rows,
@@ -33,6 +37,16 @@ pub enum Rejection {
     OwnData,
     #[error("this Orrery already holds the data of {0}")]
     OtherStandby(String),
+    #[error("this Orrery holds the keys of {0} with another prefix, or with none")]
+    OtherPrefix(String),
+    #[error(
+        "this cluster keeps the keys that begin with {0}, and its source all others; a request cannot name both"
+    )]
+    BothSides(String),
+    #[error(
+        "this cluster does that only for keys that begin with {0}; its source keeps all others"
+    )]
+    Outside(String),
     #[error("the stage of the move has changed meanwhile")]
     Changed,
     /// What comes before it has not been applied, or it has been already.

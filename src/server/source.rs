@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{sync::Mutex, time::Instant};
 
-pub(crate) use calls::{Events, everything};
+pub(crate) use calls::{Answers, Call, Events, WATCH, everything};
 pub(crate) use link::Link;
 
 use base::proto::connect;
@@ -50,6 +50,10 @@ impl Error {
 
     pub(crate) fn is_compacted(&self) -> bool {
         self.says("required revision has been compacted")
+    }
+
+    pub(crate) fn lacks_lease(&self) -> bool {
+        self.says("lease not found")
     }
 
     /// Whether the source is too old for the call.

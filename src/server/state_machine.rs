@@ -46,7 +46,7 @@ use bytes::Bytes;
 use command::Reach;
 
 pub use crate::storage::Position;
-pub use alarms::txn_takes_space;
+pub use alarms::{COMPACTION_KEY, txn_takes_space};
 pub use command::{About, about, known_to_every_release, name_of};
 pub use connections::{RAISED_BY, has_data};
 pub use in_force::InForce;

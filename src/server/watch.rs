@@ -38,6 +38,7 @@ use std::sync::{
 use tokio::sync::Semaphore;
 
 pub use session::Session;
+pub(crate) use {stream::refusal::DUPLICATE_ID, watcher::NO_WATCHER};
 
 use crate::{
     mvcc::{self, View},
@@ -50,6 +51,7 @@ use crate::{
         stream::Stream,
     },
 };
+use base::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use base::{
     proto::SharedEvent,
     types::{KeyRange, Revision},
@@ -169,6 +171,13 @@ impl WatchHub {
     pub fn head(&self) -> Revision {
         Revision::from_wire(self.shared.head.load(Ordering::Acquire))
             .expect("only revisions are stored")
+    }
+
+    /// Opens a stream with one watcher, whose responses are never split.
+    pub fn watch(&self, create: WatchCreateRequest) -> Session {
+        let mut session = self.open(usize::MAX);
+        session.request(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+        session
     }
 
     /// Opens a stream. A client that takes fragments gets responses below `max_response_bytes`.

@@ -111,6 +111,10 @@ struct Connect {
     /// The standby refuses writes.
     #[arg(long, requires = "standby")]
     read_only: bool,
+    /// Keep and move only the keys that begin with this, such as /registry/events. Requests about
+    /// other keys are passed on, also after a cutover.
+    #[arg(long, requires = "standby", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
     /// Also if the cluster does not answer now, or the name stands for another one.
     #[arg(long)]
     force: bool,
@@ -173,6 +177,7 @@ impl Command {
                 source: Some(connect.source.read()?),
                 standby: connect.standby,
                 read_only: connect.read_only,
+                prefix: connect.prefix.clone().unwrap_or_default(),
                 force: connect.force,
                 dry_run: connect.planned.dry_run,
             }),

@@ -250,34 +250,39 @@ func losesALateWrite(t *testing.T, failpoints string) bool {
 	return <-outcome == nil && must(late.Get(ctx, "late")).Count == 0
 }
 
-// A member of either side is killed at a random moment of each switch. KILLS says how often.
 func TestKillsInASwitchLoseNoWriteAndNeedNobody(t *testing.T) {
 	t.Parallel()
-	kills := 4
-	if given := os.Getenv("KILLS"); given != "" {
-		kills = must(strconv.Atoi(given))
-	}
 	old, w := startClusterOf(t, etcd(t), 3), startWatcher(t, 3)
 	random := newHistory(t, 6).random
 	w.standBy(sourceAt(old.Endpoints()...))
 	l := startLoad(t, w.Endpoints())
+	// Writes go on before anybody has done anything.
+	killInSwitches(w, old, random, l.goesOn)
+	l.finish()
+	last := must(l.client.Put(deadline(t), "last", "")).Header.Revision
+	w.until("compared", func(r members.Report) bool { return r.Standby.ComparedRevision >= last })
+	t.Logf("%d writes acknowledged, %d requests failed", len(l.acknowledged), len(l.failures))
+}
+
+// killInSwitches kills a member of either side at a random moment of each switch, and then gives the order again.
+// KILLS says how often, and is even.
+func killInSwitches(w *watcher, old *cluster, random *rand.Rand, afterKill func()) {
+	kills := 4
+	if given := os.Getenv("KILLS"); given != "" {
+		kills = must(strconv.Atoi(given))
+	}
 	for kill := range kills {
 		order := [][]string{{"cutover", "--quiet-for=0s"}, {"rollback"}}[kill%2]
 		killDuring(random, []*cluster{w.cluster, old}[kill/2%2], func() { _, _ = w.Run(append(order, "--name=old")...) })
-		// Writes go on before anybody has done anything, and the order can be given again.
-		l.goesOn()
+		afterKill()
 		var err error
 		for end := time.Now().Add(patience); time.Now().Before(end); {
 			if _, err = w.Run(append(order, "--name=old")...); err == nil {
 				break
 			}
 		}
-		check(t, err)
+		check(w.t, err)
 	}
-	l.finish()
-	last := must(l.client.Put(deadline(t), "last", "")).Header.Revision
-	w.until("compared", func(r members.Report) bool { return r.Standby.ComparedRevision >= last })
-	t.Logf("%d kills, %d writes acknowledged, %d requests failed", kills, len(l.acknowledged), len(l.failures))
 }
 
 // killDuring kills a member, mostly the leader, within the time that a switch takes, and starts it again.

@@ -19,6 +19,9 @@ impl Format {
     /// That of the commands about connected clusters.
     pub const CONNECTS: Format = Format(3);
 
+    /// That of a standby for the keys with a prefix.
+    pub const PREFIXES: Format = Format(4);
+
     /// What this release knows.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

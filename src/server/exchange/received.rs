@@ -39,6 +39,8 @@ pub struct Received {
     database: Database,
     /// 0 if nothing was compacted.
     pub floor: i64,
+    /// Of the keys that are wanted.
+    prefix: String,
 }
 
 /// Gathers rows, and hands out full parts.
@@ -49,10 +51,10 @@ struct Parts<'a> {
 }
 
 impl Received {
-    pub fn open(file: File) -> Result<Received, Error> {
+    pub fn open(file: File, prefix: String) -> Result<Received, Error> {
         let database = Database::open(file)?;
         let floor = load::floor(&database)?.0.map_or(0, Revision::get);
-        Ok(Received { database, floor })
+        Ok(Received { database, floor, prefix })
     }
 
     pub fn leases(&self) -> Result<Vec<MirroredLease>, Error> {
@@ -99,7 +101,7 @@ impl Received {
         self.each_row(|Stored { at, tombstone, message }| {
             let (main, sub) = (at.main.get(), at.sub);
             revision = revision.max(main);
-            if is_wanted && at.main > complete {
+            if is_wanted && at.main > complete && self.has_prefix(message)? {
                 parts.next.complete = main - 1;
                 let message = Bytes::copy_from_slice(message);
                 is_wanted = parts.add(CopiedRow { main, sub, tombstone, message });
@@ -108,6 +110,11 @@ impl Received {
         })?;
         parts.send();
         Ok(revision)
+    }
+
+    fn has_prefix(&self, message: &[u8]) -> Result<bool, Error> {
+        let key = || decode::<KeyValue>(names::KEY, message).map(|kv| kv.key);
+        Ok(self.prefix.is_empty() || key()?.starts_with(self.prefix.as_bytes()))
     }
 
     /// Keys of ours whose deletion the source has forgotten.

@@ -13,12 +13,9 @@ use crate::{
 };
 use base::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, RangeRequest, RangeResponse,
-    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, kv_server::Kv as _,
-    lease_server::Lease as _, watch_request::RequestUnion,
+    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, kv_server::Kv as _,
+    lease_server::Lease as _,
 };
-
-/// Unlimited: only clients that take fragments may be sent partial responses.
-const RESPONSE_BYTES_MAX: usize = usize::MAX;
 
 /// The services that a client within this server can use. Clones share them.
 #[derive(Clone)]
@@ -63,10 +60,13 @@ impl Client {
     }
 
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
+        // It watches only here.
+        self.services.0.kv.passage.check_here(&range)?;
         Ok(self.services.0.kv.range(self.request(range)).await?.into_inner())
     }
 
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
+        self.services.0.kv.passage.check_here(&txn)?;
         Ok(self.services.0.kv.txn(self.request(txn)).await?.into_inner())
     }
 
@@ -82,7 +82,7 @@ impl Client {
     }
 
     pub(crate) fn watch(&self, create: WatchCreateRequest) -> WatchSession {
-        watch(&self.services.0.hub, create)
+        self.services.0.hub.watch(create)
     }
 
     /// Fills in a header, except for its revision.
@@ -93,11 +93,4 @@ impl Client {
     fn request<T>(&self, message: T) -> Request<T> {
         Request::from_parts(self.metadata.clone(), self.extensions.clone(), message)
     }
-}
-
-/// Watches with a single watcher on its own stream.
-pub(crate) fn watch(hub: &WatchHub, create: WatchCreateRequest) -> WatchSession {
-    let mut session = hub.open(RESPONSE_BYTES_MAX);
-    session.request(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-    session
 }

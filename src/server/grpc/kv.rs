@@ -1,6 +1,7 @@
 //! The KV service.
 
 mod chunks;
+mod outside;
 pub(crate) mod parts;
 mod read_only;
 
@@ -15,6 +16,7 @@ use self::{
     parts::{Read, Views},
 };
 use crate::{
+    connection::Side,
     grpc::{
         aside::{self, aside},
         consistency::{Asked, Facts, Levels},
@@ -68,6 +70,10 @@ impl kv_server::Kv for Kv {
             self.admission.voter_only()?;
         }
         validate::range(&range)?;
+        if self.passage.side(&range)? == Side::There {
+            // Boxed, as the others: it is large and rare.
+            return Box::pin(self.range_there(&who, range)).await;
+        }
         let span = spans::of_range("range", &range);
         let read = self.read(&who, range, &asked, parts::read_range).instrument(span);
         let (mut read, facts) = read.await?;
@@ -86,6 +92,9 @@ impl kv_server::Kv for Kv {
         let asked = self.levels.of(&request, request.get_ref().serializable).await?;
         let (who, range) = (who::of(&request), request.into_inner());
         validate::range_stream(&range)?;
+        if self.passage.side(&range)? == Side::There {
+            return Box::pin(self.range_stream_there(&who, range)).await;
+        }
         let span = spans::of_range("range_streaming", &range);
         let read = self.read(&who, range, &asked, Chunks::begin).instrument(span);
         let (chunks, facts) = read.await?;
@@ -139,6 +148,9 @@ impl kv_server::Kv for Kv {
             self.header.fill(&mut response.header);
             return Ok(aside::answer(response));
         };
+        if self.passage.side(&txn)? == Side::There {
+            return Box::pin(self.txn_there(&who, txn)).await;
+        }
         let span = spans::of_reading_txn(&txn);
         let (mut read, facts) = self.read_txn(&who, txn, &asked).instrument(span).await?;
         self.header.fill(&mut read.response.header);
@@ -155,7 +167,7 @@ impl kv_server::Kv for Kv {
         validate::compact(&compact, &self.settings)?;
         let caller = self.credentials.caller(&who).await?;
         let revision = self.proposals.propose(&caller, compact).await?;
-        if compact.physical {
+        if compact.physical && !self.passage.has_prefix() {
             let floor = Revision::from_wire(compact.revision).unwrap_or(Revision::BEFORE_ALL);
             self.reader.compacted(floor).await?;
         }
@@ -200,6 +212,8 @@ impl Kv {
     ) -> Result<(T, Facts), Status> {
         let Fresh { view, staleness } = self.view(asked).await?;
         let facts = Facts { revision: view.keys().revision(), staleness };
+        // This member may have learned of a prefix only now.
+        self.passage.check_here(&range)?;
         self.credentials.check(who, &view, |judge| judge.range(&range)).await?;
         let turn = parts::turn(parts::needs_all(&range)).await;
         let begun = Instant::now();
@@ -241,6 +255,7 @@ impl Kv {
     ) -> Result<(Read<TxnResponse>, Facts), Status> {
         let Fresh { view, staleness } = self.view(asked).await?;
         let facts = Facts { revision: view.keys().revision(), staleness };
+        self.passage.check_here(&txn)?;
         self.credentials.check(who, &view, |judge| judge.txn(&txn)).await?;
         let needs_all = read_only::ranges(&txn).any(parts::needs_all);
         let turn = parts::turn(needs_all).await;

@@ -242,7 +242,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::{grpc::client, watch::memory::Memory};
+    use crate::watch::memory::Memory;
     use base::types::Revision;
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
             hub.publish(memory.write(operations).into_iter().collect());
         };
         write(&[("q/1", Some("")), ("q/2", Some(""))]);
-        let mut wait = Box::pin(until_gone(client::watch(&hub, deletion("q/1".into(), 3))));
+        let mut wait = Box::pin(until_gone(hub.watch(deletion("q/1".into(), 3))));
         assert!(wait.as_mut().now_or_never().is_none());
         write(&[("q/1", Some("proclaimed"))]);
         write(&[("q/2", None), ("q/11", Some("")), ("q/", Some(""))]);
@@ -282,7 +282,7 @@ mod tests {
         for value in [Some(""), None, Some("again")] {
             hub.publish(memory.write(&[("q/1", value)]).into_iter().collect());
         }
-        let wait = |from| until_gone(client::watch(&hub, deletion("q/1".into(), from)));
+        let wait = |from| until_gone(hub.watch(deletion("q/1".into(), from)));
         assert!(wait(3).now_or_never().unwrap().is_ok());
         assert!(wait(4).now_or_never().is_none());
         // Compacted revisions are not waited for; the store has the answer.

@@ -338,6 +338,7 @@ pub(crate) fn as_reason(status: &Status) -> String {
     let code = match status.code() {
         Code::InvalidArgument => "InvalidArgument",
         Code::Unauthenticated => "Unauthenticated",
+        Code::FailedPrecondition => "FailedPrecondition",
         _ => "PermissionDenied",
     };
     format!("rpc error: code = {code} desc = {}", status.message())

@@ -4,6 +4,8 @@
 //! nothing but its position: the hub drops its queue, and it reads from the store when it
 //! continues.
 
+mod sides;
+
 use std::{
     collections::VecDeque,
     sync::{
@@ -22,7 +24,9 @@ use futures::{
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
+use self::sides::Sides;
 use crate::{
+    connection::Side,
     grpc::{consistency::Levels, header::Header, status, who},
     node::{self, Credentials, Node, Passage, Reader, WatchHub, WatchSession, Who},
 };
@@ -91,9 +95,14 @@ impl watch_server::Watch for Watch {
         let header = self.header.clone();
         let fill = move |response: &mut Option<ResponseHeader>| header.fill(response);
         let (credentials, who) = (self.credentials.clone(), who::of(&request));
-        let judge =
-            async move |create: &WatchCreateRequest| judge(&credentials, &who, create).await;
-        let responses = responses(session, request.into_inner(), interval, fill, judge);
+        let (passage, sides) = (self.passage.clone(), Sides::of(&self.passage));
+        let has_sides = sides.is_some();
+        let judge = async move |create: &WatchCreateRequest| {
+            judge(&credentials, &who, create).await?;
+            // This member may not have known of a prefix when the stream was opened.
+            if has_sides { Ok(()) } else { Ok(passage.check_here(create)?) }
+        };
+        let responses = responses((session, sides), request.into_inner(), interval, fill, judge);
         Ok(Response::new(responses.boxed()))
     }
 }
@@ -126,6 +135,7 @@ async fn judge(
 /// The state of a stream.
 struct Serving<R, J> {
     session: WatchSession,
+    sides: Option<Box<Sides>>,
     /// `None` once the client has sent its last request; it still receives responses.
     requests: Option<R>,
     interval: Interval,
@@ -134,7 +144,7 @@ struct Serving<R, J> {
 
 /// The responses of one stream, which ends when it is dropped or with an error.
 fn responses<R, F, J>(
-    session: WatchSession,
+    (session, sides): (WatchSession, Option<Box<Sides>>),
     requests: R,
     interval: Interval,
     fill: F,
@@ -145,7 +155,7 @@ where
     F: Fn(&mut Option<ResponseHeader>),
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
-    let serving = Serving { session, requests: Some(requests), interval, judge };
+    let serving = Serving { session, sides, requests: Some(requests), interval, judge };
     // Boxed, since it is moved several times for each round.
     let mut rounds = Box::pin(stream::unfold(Some(Box::new(serving)), async |serving| {
         let mut serving = serving?;
@@ -192,18 +202,22 @@ where
         loop {
             let ready = self.session.ready_responses();
             if !ready.is_empty() {
-                return Ok(ready);
+                return Ok(self.pass(Side::Here, ready));
             }
+            let takes_requests = !self.sides.as_ref().is_some_and(|it| it.is_creating_there);
             tokio::select! {
                 first = self.session.next_response() => {
                     let mut all = self.session.ready_responses();
                     all.push_front(first.map_err(node::Error::from)?);
-                    return Ok(all);
+                    return Ok(self.pass(Side::Here, all));
                 }
-                request = next(&mut self.requests) => match request {
+                response = next_there(&mut self.sides) => {
+                    return Ok(self.pass(Side::There, [response?].into()));
+                }
+                request = next(&mut self.requests), if takes_requests => match request {
                     Some(request) => {
                         let failed = |_: &Status| METERS.watch.stream_failed("watch");
-                        self.request(request.inspect_err(failed)?).await;
+                        self.request(request.inspect_err(failed)?).await?;
                     }
                     None => self.requests = None,
                 },
@@ -212,15 +226,35 @@ where
         }
     }
 
-    async fn request(&mut self, request: WatchRequest) {
+    fn pass(&mut self, side: Side, responses: VecDeque<WatchResponse>) -> VecDeque<WatchResponse> {
+        match &mut self.sides {
+            Some(sides) => sides.pass(side, responses),
+            None => responses,
+        }
+    }
+
+    async fn request(&mut self, request: WatchRequest) -> Result<(), node::Error> {
         let refused = match &request.request_union {
             Some(RequestUnion::CreateRequest(create)) => (self.judge)(create).await.err(),
             Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => None,
         };
-        match refused {
-            Some(status) => self.session.refuse(status::as_reason(&status)),
-            None => self.session.request(request),
+        match (refused, &mut self.sides, request.request_union) {
+            (Some(status), ..) => self.session.refuse(status::as_reason(&status)),
+            // Boxed: it is large and rare.
+            (None, Some(sides), Some(asked)) => {
+                Box::pin(sides.request(asked, &mut self.session)).await?
+            }
+            (None, _, request_union) => self.session.request(WatchRequest { request_union }),
         }
+        Ok(())
+    }
+}
+
+/// Waits for ever on a stream that has nothing to do with a source.
+async fn next_there(sides: &mut Option<Box<Sides>>) -> Result<WatchResponse, node::Error> {
+    match sides {
+        Some(sides) => Box::pin(sides.next_there()).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -260,7 +294,7 @@ mod tests {
             b"secret" => Err(node::Error::InvalidToken.into()),
             _ => Ok(()),
         };
-        (requests, responses(hub.open(1 << 20), received, interval, fill, judge).boxed())
+        (requests, responses((hub.open(1 << 20), None), received, interval, fill, judge).boxed())
     }
 
     fn create(key: &'static str, progress_notify: bool) -> Result<WatchRequest, Status> {

@@ -61,24 +61,27 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
         lease: Option<LeaseId>,
         previous: Option<Version>,
     ) {
-        let at = self.next();
         let (create_revision, version) = match previous {
-            Some(previous) => (previous.create_revision, previous.version + 1),
-            None => (at.main, 1),
+            Some(previous) => (previous.create_revision.get(), previous.version + 1),
+            None => (self.revision().get(), 1),
         };
+        let lease = lease.map_or(0, LeaseId::get);
+        self.put_as(
+            KeyValue { key, create_revision, mod_revision: 0, version, value, lease },
+            previous,
+        );
+    }
+
+    /// The same with a create revision and a version that are given.
+    pub fn put_as(&mut self, mut kv: KeyValue, previous: Option<Version>) {
+        let at = self.next();
         if previous.is_none() {
-            self.batch.count(KeyChange { revision: at.main, key: key.clone(), by: 1 });
+            self.batch.count(KeyChange { revision: at.main, key: kv.key.clone(), by: 1 });
         }
-        let row = VersionRow::Put { sub: at.sub, create_revision, version, lease };
-        self.put_version(&key, row);
-        let kv = KeyValue {
-            key,
-            create_revision: create_revision.get(),
-            mod_revision: at.main.get(),
-            version,
-            value,
-            lease: lease.map_or(0, LeaseId::get),
-        };
+        let create_revision = Revision::from_wire(kv.create_revision).unwrap_or(at.main);
+        let (version, lease) = (kv.version, LeaseId::from_wire(kv.lease));
+        self.put_version(&kv.key, VersionRow::Put { sub: at.sub, create_revision, version, lease });
+        kv.mod_revision = at.main.get();
         self.batch.put(Table::Revisions, &tables::revision_key(at), history::encode_put(&kv));
         self.events.push(history::put_event(kv));
     }

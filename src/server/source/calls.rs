@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use prost::Message;
 use tonic::Streaming;
 
@@ -71,11 +71,17 @@ impl Call for ClustersListRequest {
     type Answer = ClustersResponse;
 }
 
-/// One watcher at a source.
-pub(crate) struct Events {
+/// The path of the call for watches.
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// The messages with which a source answers one call.
+pub(crate) struct Answers<A> {
     link: Link,
-    responses: Streaming<WatchResponse>,
+    messages: Streaming<A>,
 }
+
+/// One watcher at a source.
+pub(crate) struct Events(Answers<WatchResponse>);
 
 /// A watcher of all keys from a revision on; 0 stands for the next.
 pub(crate) fn everything(start_revision: i64) -> WatchCreateRequest {
@@ -112,8 +118,21 @@ impl Link {
     pub(crate) async fn watch(&self, create: WatchCreateRequest) -> Result<Events, Error> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = stream::iter([create]).chain(stream::pending());
-        let opened = self.open("/etcdserverpb.Watch/Watch", requests);
-        Ok(Events { link: self.clone(), responses: self.within(ANSWER_TIMEOUT, opened).await? })
+        Ok(Events(self.stream(WATCH, requests).await?))
+    }
+
+    /// Opens a call with several messages, with the token that the last simple call has left.
+    pub(crate) async fn stream<Q, A>(
+        &self,
+        path: &'static str,
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Answers<A>, Error>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let messages = self.within(ANSWER_TIMEOUT, self.open(path, requests)).await?;
+        Ok(Answers { link: self.clone(), messages })
     }
 
     /// All leases, the next to end first, as this endpoint's member has them.
@@ -129,19 +148,24 @@ impl Link {
             return Ok(ttls);
         }
         let requests = stream::iter(ids).map(|id| LeaseKeepAliveRequest { id });
-        let opened = self.open("/etcdserverpb.Lease/LeaseKeepAlive", requests);
-        let mut answers: Streaming<LeaseKeepAliveResponse> =
-            self.within(ANSWER_TIMEOUT, opened).await?;
+        let mut answers: Answers<LeaseKeepAliveResponse> =
+            self.stream("/etcdserverpb.Lease/LeaseKeepAlive", requests).await?;
         while ttls.len() < count {
-            ttls.push(self.within(ANSWER_TIMEOUT, self.next_of(&mut answers)).await?.ttl);
+            ttls.push(self.within(ANSWER_TIMEOUT, answers.expect_next()).await?.ttl);
         }
         Ok(ttls)
     }
+}
 
-    /// The next message of a stream that must have one.
-    async fn next_of<A>(&self, answers: &mut Streaming<A>) -> Result<A, Error> {
-        let next = answers.message().await.map_err(|status| self.failed(&status))?;
-        next.ok_or_else(|| Error::Lost("the source has ended the stream".to_owned()))
+impl<A> Answers<A> {
+    /// `None` after the last.
+    pub(crate) async fn next(&mut self) -> Result<Option<A>, Error> {
+        self.messages.message().await.map_err(|status| self.link.failed(&status))
+    }
+
+    /// The same where one must come.
+    pub(crate) async fn expect_next(&mut self) -> Result<A, Error> {
+        self.next().await?.ok_or_else(|| Error::Lost("the source has ended the stream".to_owned()))
     }
 }
 
@@ -149,7 +173,7 @@ impl Events {
     /// Waits for as long as nothing happens. A watcher that ends for another reason than a
     /// compaction is an error.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
-        let response = self.link.next_of(&mut self.responses).await?;
+        let response = self.0.expect_next().await?;
         if response.canceled && response.compact_revision == 0 {
             let why = response.cancel_reason;
             return Err(Error::Lost(format!("the source has ended the watch: {why}")));
@@ -159,6 +183,6 @@ impl Events {
 }
 
 /// The cheapest read.
-fn smallest_key() -> RangeRequest {
+pub(super) fn smallest_key() -> RangeRequest {
     RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() }
 }

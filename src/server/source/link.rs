@@ -24,15 +24,12 @@ use tower::service_fn;
 
 use super::{
     Error,
-    calls::Call,
+    calls::{Call, smallest_key},
     dial::{Dialler, Undialled},
 };
 use base::{
     network::{Address, PeerUrl},
-    proto::{
-        Codec, connect,
-        etcdserverpb::{AuthenticateRequest, RangeRequest},
-    },
+    proto::{Codec, connect, etcdserverpb::AuthenticateRequest},
 };
 
 /// How long a call may take unless its caller says otherwise: etcd gives up after seven seconds.
@@ -124,8 +121,7 @@ impl Link {
 
     /// Chooses this endpoint if it answers a linearizable read; otherwise says why it does not.
     pub(super) async fn probe(&self) -> Result<&Link, String> {
-        let read = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-        let why = match self.call_within(read, PROBE_TIMEOUT).await {
+        let why = match self.call_within(smallest_key(), PROBE_TIMEOUT).await {
             Err(Error::Lost(why)) => self.0.dialler.diagnose(self.url()).await.unwrap_or(why),
             // A user that may read little is still told the state of the members.
             Err(error) if !error.says("permission denied") => error.to_string(),

@@ -54,7 +54,7 @@ fn puts(txn: &TxnRequest) -> bool {
 }
 
 /// The key by whose version the API servers agree on which of them compacts.
-const COMPACTION_KEY: &[u8] = b"compact_rev_key";
+pub const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
 /// Digits of the largest revision.
 const REVISION_DIGITS_MAX: usize = 19;

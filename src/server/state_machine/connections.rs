@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     auth,
-    connection::{self, Rejection as Refused},
+    connection::{self, NamesKeys, Rejection as Refused},
     lease,
     mvcc::Head,
     storage::{self, Rows},
@@ -17,7 +17,7 @@ use base::{
         command::command::Operation,
         connect::{ConnectionRemove, ConnectionSet, Stage, StageSet, Standby},
     },
-    types::Revision,
+    types::{Format, Revision},
 };
 
 /// What is added to the revision of a standby that leaves without the source's last one: more than
@@ -27,7 +27,7 @@ pub const RAISED_BY: i64 = 1_000_000_000;
 /// Refuses what clients change, and the end of leases, while the source decides on those.
 pub(super) fn check(standby: &Standby, operation: &Operation) -> Result<(), Rejection> {
     if standby.stage().takes_writes() {
-        return Ok(());
+        return operation.check_here(&standby.prefix).map_err(Rejection::Connection);
     }
     let About { reach, right, .. } = about(operation);
     match reach == Reach::Keys && right != Right::Judged {
@@ -47,6 +47,10 @@ pub fn has_data(rows: &dyn Rows) -> Result<bool, storage::Error> {
 impl Replicated for Box<ConnectionSet> {
     const ABOUT: About = About::CONNECTIONS;
 
+    fn format(&self) -> Format {
+        if self.prefix.is_empty() { Format::CONNECTS } else { Format::PREFIXES }
+    }
+
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let State { batch, standby, index, .. } = state;
         let named = self.connection.filter(|connection| !connection.name.is_empty());
@@ -64,10 +68,14 @@ impl Replicated for Box<ConnectionSet> {
                 version: index,
                 epoch: index,
                 cluster_id: named.cluster_id,
+                prefix: self.prefix.clone(),
                 ..Standby::default()
             };
         }
         if self.standby {
+            if standby.prefix != self.prefix {
+                return Err(Refused::OtherPrefix(named.name).into());
+            }
             standby.read_only = self.read_only;
             connection::put_standby(batch, standby);
         }
@@ -106,9 +114,14 @@ impl Replicated for StageSet {
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let State { batch, head, rules, standby, index, .. } = state;
-        let is_level = self.revision == head.revision.get()
-            && standby.apart.is_empty()
-            && standby.copy.is_none();
+        let (ours, goes_back) = (head.revision.get(), standby.stage() == Stage::FencedBack);
+        let is_reached = match standby.prefix.is_empty() {
+            true => self.revision == ours,
+            // The source does not stand still for one prefix.
+            false if goes_back => self.revision >= ours,
+            false => self.revision <= ours,
+        };
+        let is_level = is_reached && standby.apart.is_empty() && standby.copy.is_none();
         let (is_allowed, changes_sides) = match (standby.stage(), self.to()) {
             (Stage::Following, Stage::Fenced) | (Stage::Moved, Stage::FencedBack) => (true, false),
             (Stage::Fenced, Stage::Moved) | (Stage::FencedBack, Stage::Following) => {
@@ -119,6 +132,13 @@ impl Replicated for StageSet {
         };
         if !is_allowed || self.version != standby.version {
             return Err(Refused::Changed.into());
+        }
+        if let Some(revision) = Revision::from_wire(self.revision)
+            && changes_sides
+            && goes_back
+        {
+            head.revision = revision;
+            head.put(batch);
         }
         if changes_sides {
             standby.epoch = index;

@@ -9,13 +9,16 @@ use super::{
 };
 use crate::{
     lease,
-    mvcc::{self, Edit, Head, Live},
+    mvcc::{self, Edit, Head, Live, Version},
     storage::{self, Caching, Rows},
 };
 use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-        ResponseHeader,
+    proto::{
+        etcdserverpb::{
+            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+            ResponseHeader,
+        },
+        mvccpb::KeyValue,
     },
     types::{KeyRange, LeaseId, RequestKind},
 };
@@ -86,17 +89,29 @@ pub(super) fn put(
         true => old_lease,
         false => LeaseId::from_wire(request.lease),
     };
-    if lease != old_lease {
-        if let Some(old_lease) = old_lease {
-            lease::table::detach(edit.batch(), old_lease, &request.key);
-        }
-        if let Some(lease) = lease {
-            lease::table::attach(edit.batch(), lease, &request.key);
-        }
-    }
+    reattach(edit, &request.key, old_lease, lease);
     edit.put(request.key, value, lease, previous);
     let prev_kv = previous_kv.filter(|_| request.prev_kv);
     Ok(PutResponse { header: header(edit.head()), prev_kv })
+}
+
+/// Writes a version as another store has it.
+pub(super) fn put_as(edit: &mut Edit<'_, '_>, kv: KeyValue, previous: Option<Version>) {
+    let (old_lease, lease) = (previous.and_then(|it| it.lease), LeaseId::from_wire(kv.lease));
+    reattach(edit, &kv.key, old_lease, lease);
+    edit.put_as(kv, previous);
+}
+
+fn reattach(edit: &mut Edit<'_, '_>, key: &[u8], from: Option<LeaseId>, to: Option<LeaseId>) {
+    if from == to {
+        return;
+    }
+    if let Some(from) = from {
+        lease::table::detach(edit.batch(), from, key);
+    }
+    if let Some(to) = to {
+        lease::table::attach(edit.batch(), to, key);
+    }
 }
 
 pub(super) fn delete_range(

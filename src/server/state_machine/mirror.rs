@@ -6,7 +6,7 @@ mod copy;
 use std::sync::Arc;
 
 use super::{
-    Failure, Rejection, Reply,
+    Failure, Rejection,
     apply::Effects,
     command::{About, Replicated, State},
     keys,
@@ -16,7 +16,7 @@ use crate::{
     auth::{self, Rules},
     connection::{self, Rejection as Refused},
     lease::{self, Lease},
-    mvcc,
+    mvcc::{self, Edit, Head},
     storage::{Batch, tables::Table},
 };
 use base::{
@@ -25,9 +25,9 @@ use base::{
             Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers, Recognised,
             Stage, mirror::Change,
         },
-        etcdserverpb::{CompactionRequest, PutRequest},
+        etcdserverpb::CompactionRequest,
     },
-    types::LeaseId,
+    types::{LeaseId, Revision},
 };
 
 impl Replicated for Box<Mirror> {
@@ -39,6 +39,8 @@ impl Replicated for Box<Mirror> {
         let is_due = match change {
             Change::Recognised(_) => stage != Stage::Watched,
             Change::Discard(_) => stage == Stage::Leaving,
+            // They also decide what is passed on to the source.
+            Change::Users(_) if !state.standby.prefix.is_empty() => stage != Stage::Leaving,
             _ => stage.follows(),
         };
         if !is_due || self.epoch != state.standby.epoch {
@@ -67,43 +69,50 @@ fn check_alarms(alarms: &Alarms) -> Result<(), Rejection> {
 
 fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects, Failure> {
     check_alarms(state.alarms)?;
-    let head = state.head.revision;
+    let (head, is_whole) = (state.head.revision, state.standby.prefix.is_empty());
     let is_copying = state.standby.stage() == Stage::Copying || state.standby.copy.is_some();
-    if is_copying || next.revision != head.next().get() {
-        return Err(Refused::OutOfTurn.into());
-    }
-    let mut leases_before = Vec::with_capacity(next.changes.len());
+    let before = Revision::from_wire(next.revision.saturating_sub(1))
+        .filter(|before| *before >= head && before.get() - head.get() == next.skipped);
+    let before = before.filter(|_| !is_copying).ok_or(Refused::OutOfTurn)?;
+    let mut previous = Vec::with_capacity(next.changes.len());
     for change in &next.changes {
-        let before = mvcc::live(state.batch, &change.key, head)?;
-        let follows = match before {
+        let live = mvcc::live(state.batch, &change.key, head)?;
+        let follows = match live {
             Some(_) if change.version == 0 => true,
-            Some(before) => {
+            Some(live) => {
                 (change.create_revision, change.version)
-                    == (before.create_revision.get(), before.version + 1)
+                    == (live.create_revision.get(), live.version + 1)
             }
             None => (change.create_revision, change.version) == (next.revision, 1),
         };
-        if !follows {
+        // After the rollback of a prefix, the source goes on from what it had at the cutover.
+        if !follows && is_whole {
             return Err(Refused::Differs(next.revision).into());
         }
-        leases_before.push(before.and_then(|before| before.lease));
+        previous.push(live);
     }
     for lease in next.leases.iter().filter_map(lease_of) {
         if lease::table::get(state.batch, lease.id)?.is_none() {
             lease::table::put(state.batch, &lease);
         }
     }
-    state.edit(|edit| {
-        for (change, lease_before) in next.changes.into_iter().zip(leases_before) {
-            if change.version == 0 {
-                keys::delete(edit, change.key, lease_before);
-            } else {
-                let (key, value, lease) = (change.key, change.value, change.lease);
-                keys::put(edit, PutRequest { key, value, lease, ..PutRequest::default() })?;
+    let State { batch, head, .. } = state;
+    let mut edit = Edit::new(batch, Head { revision: before, ..*head });
+    for (change, previous) in next.changes.into_iter().zip(previous) {
+        match previous {
+            Some(previous) if change.version == 0 => {
+                keys::delete(&mut edit, change.key, previous.lease);
             }
+            None if change.version == 0 => {}
+            _ => keys::put_as(&mut edit, change, previous),
         }
-        Ok((Reply::Done, Vec::new()))
-    })
+    }
+    let (_, events) = edit.finish();
+    head.revision = before.next();
+    if events.is_empty() {
+        head.put(batch);
+    }
+    Ok(Effects { events, ..Effects::done() })
 }
 
 fn lease_of(lease: &MirroredLease) -> Option<Lease> {

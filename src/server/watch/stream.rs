@@ -31,11 +31,11 @@ use base::{
 };
 
 /// Refusals of a new watcher, in etcd's words: clients compare them.
-mod refusal {
+pub(super) mod refusal {
     pub(super) const BEFORE_HISTORY: &str =
         "etcdserver: mvcc: required revision has been compacted";
     pub(super) const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-    pub(super) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+    pub(crate) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 }
 
 /// Watchers that are at most this many revisions ahead of the one whose turn it is read with it.

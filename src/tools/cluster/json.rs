@@ -68,6 +68,7 @@ fn standby(standby: &StandbyReport) -> Value {
     json!({
         "state": stage(standby),
         "reason": text(&standby.apart).or(text(&standby.trouble)),
+        "prefix": text(&standby.prefix),
         "readOnly": standby.read_only,
         "revision": standby.revision,
         "lag": standby.lag,

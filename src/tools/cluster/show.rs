@@ -154,19 +154,25 @@ fn facts(report: &ClusterReport, now: i64) -> Vec<(&'static str, String)> {
     facts
 }
 
-fn standby(standby: &StandbyReport) -> [(&'static str, String); 4] {
+fn standby(standby: &StandbyReport) -> [(&'static str, String); 5] {
     let StandbyReport { revision, lag, compared_revision, .. } = standby;
     let only = if standby.read_only { ", read-only" } else { "" };
-    let who = if standby.stage().follows() { "this cluster" } else { "the source" };
+    let (lacks, what) = match (standby.stage().follows(), standby.prefix.is_empty()) {
+        (true, true) => (format!("; this cluster lacks {lag}"), "HashKV"),
+        (false, true) => (format!("; the source lacks {lag}"), "HashKV"),
+        (true, false) => (format!("; this cluster lacks {lag}"), "Keys"),
+        (false, false) => (String::new(), "Keys"),
+    };
     let (received, copied) = (HumanBytes(standby.received_bytes), HumanBytes(standby.copied_bytes));
     let copy = (received.0 > 0).then(|| format!("{received} received, {copied} copied"));
     let compared = time(standby.compared_at).filter(|_| standby.apart.is_empty());
     let compared = compared.map(|at| format!("equal at revision {compared_revision}, {at}"));
     [
-        ("State", format!("{}{only}, at revision {revision}; {who} lacks {lag}", stage(standby))),
+        ("State", format!("{}{only}, at revision {revision}{lacks}", stage(standby))),
+        ("Prefix", standby.prefix.clone()),
         ("Trouble", standby.trouble.clone()),
         ("Snapshot", copy.unwrap_or_default()),
-        ("HashKV", compared.unwrap_or_default()),
+        (what, compared.unwrap_or_default()),
     ]
 }
 

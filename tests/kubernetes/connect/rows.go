@@ -41,8 +41,10 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 	if err := s.untilCompared(ctx, 2); err != nil {
 		return err
 	}
-	if _, err := s.tool.Run("cutover"); err == nil || !strings.Contains(err.Error(), "the API server at 192.0.2.1") {
-		return fmt.Errorf("cutover does not name the API server that writes past it: %v", err)
+	if s.prefix == "" {
+		if _, err := s.tool.Run("cutover"); err == nil || !strings.Contains(err.Error(), "the API server at 192.0.2.1") {
+			return fmt.Errorf("cutover does not name the API server that writes past it: %v", err)
+		}
 	}
 	if err := p.APIServers[0].MoveTo(ctx, s.ours.Endpoints()); err != nil {
 		return err
@@ -54,7 +56,13 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 	if err != nil {
 		return err
 	}
-	t, err := startTraffic(ctx, client, s.rate)
+	maps := client.CoreV1().ConfigMaps(namespace)
+	if s.prefix != "" {
+		if maps, err = customMaps(ctx, client, *p.APIServers[0].Config); err != nil {
+			return err
+		}
+	}
+	t, err := startTraffic(ctx, client, maps, s)
 	if err != nil {
 		return err
 	}
@@ -66,6 +74,22 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 		return errors.New(strings.Join(failed, "; "))
 	}
 	return nil
+}
+
+// switchAgainAndAgain returns the longest time without a write in the cutovers, and in the rollbacks.
+func switchAgainAndAgain(s *sides, t *traffic) (longest [2]time.Duration, err error) {
+	for n := range 2 * s.switches {
+		since := time.Now()
+		report, err := s.tool.Report(switches[n%2]...)
+		if err != nil {
+			return longest, err
+		}
+		time.Sleep(between)
+		gap, writes := t.longestGap(since)
+		log.Printf("%s %d writes in %.1f s, none for %v", report.Steps[0], writes, time.Since(since).Seconds(), gap.Round(time.Millisecond))
+		longest[n%2] = max(longest[n%2], gap)
+	}
+	return longest, nil
 }
 
 func measureSwitches(ctx context.Context, s *sides) error {
@@ -80,23 +104,16 @@ func measureSwitches(ctx context.Context, s *sides) error {
 		if err != nil || relistedBefore == 0 {
 			return fmt.Errorf("the API server does not count its caches: %v", err)
 		}
-		var longest [2]time.Duration
-		var report members.Report
 		begun := time.Now()
-		for n := range 2 * s.switches {
-			since := time.Now()
-			if report, err = s.tool.Report(switches[n%2]...); err != nil {
-				return err
-			}
-			time.Sleep(between)
-			gap, writes := t.longestGap(since)
-			log.Printf("%s %d writes in %.1f s, none for %v", report.Steps[0], writes, time.Since(since).Seconds(), gap.Round(time.Millisecond))
-			longest[n%2] = max(longest[n%2], gap)
+		longest, err := switchAgainAndAgain(s, t)
+		if err != nil {
+			return err
 		}
 		_, writes := t.longestGap(begun)
 		rate := float64(writes) / time.Since(begun).Seconds()
 		failed, relisted, err := counted()
-		if err = errors.Join(err, t.finish(ctx)); err != nil {
+		report, unshown := s.tool.Report("show")
+		if err = errors.Join(err, unshown, t.finish(ctx)); err != nil {
 			return err
 		}
 		// The API server compacts what is five minutes old.

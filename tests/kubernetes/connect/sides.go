@@ -27,6 +27,8 @@ type sides struct {
 	authority *members.Authority
 	client    members.Pair
 	tool      members.Tool
+	// Of the keys that are moved; none for all.
+	prefix string
 }
 
 func (s *sides) start() (err error) {
@@ -81,8 +83,14 @@ func connectTo(c *members.Cluster) (*clientv3.Client, error) {
 
 // standBy returns the first report.
 func (s *sides) standBy() (members.Report, error) {
-	return s.tool.Report("connect", "--standby", "--source-endpoints="+strings.Join(s.old.Endpoints(), ","),
-		"--source-cacert="+s.authority.Bundle(), "--source-cert="+s.client.Certificate, "--source-key="+s.client.Key)
+	order := []string{
+		"connect", "--standby", "--source-endpoints=" + strings.Join(s.old.Endpoints(), ","),
+		"--source-cacert=" + s.authority.Bundle(), "--source-cert=" + s.client.Certificate, "--source-key=" + s.client.Key,
+	}
+	if s.prefix != "" {
+		order = append(order, "--prefix="+s.prefix)
+	}
+	return s.tool.Report(order...)
 }
 
 // untilCompared waits until Orrery has found the hashes equal at a revision, or later.

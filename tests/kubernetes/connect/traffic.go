@@ -11,9 +11,11 @@ import (
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/client-go/informers"
+	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/client-go/kubernetes"
+	typed "k8s.io/client-go/kubernetes/typed/core/v1"
 	"k8s.io/client-go/tools/cache"
 )
 
@@ -25,8 +27,11 @@ const namespace = "default"
 // traffic is writers that count, and an informer that must see every number once.
 type traffic struct {
 	client *kubernetes.Clientset
+	maps   typed.ConfigMapInterface
 	stop   context.CancelFunc
 	ended  sync.WaitGroup
+	// Whether objects may get another version without a change.
+	rewrites bool
 
 	// Requests that failed, acknowledged writes that were not there afterwards, events that were lost or
 	// repeated, and watches of the informer that ended.
@@ -38,23 +43,27 @@ type traffic struct {
 	written, seen map[string]int
 }
 
-func startTraffic(ctx context.Context, client *kubernetes.Clientset, rate int) (*traffic, error) {
-	t := &traffic{client: client, written: map[string]int{}, seen: map[string]int{}}
-	factory := informers.NewSharedInformerFactoryWithOptions(client, 0, informers.WithNamespace(namespace))
-	informer := factory.Core().V1().ConfigMaps().Informer()
+func startTraffic(ctx context.Context, client *kubernetes.Clientset, maps typed.ConfigMapInterface, s *sides) (*traffic, error) {
+	t := &traffic{client: client, maps: maps, rewrites: s.prefix != "", written: map[string]int{}, seen: map[string]int{}}
+	informer := cache.NewSharedInformer(&cache.ListWatch{
+		ListWithContextFunc: func(ctx context.Context, options metav1.ListOptions) (runtime.Object, error) {
+			return maps.List(ctx, options)
+		},
+		WatchFuncWithContext: maps.Watch,
+	}, &corev1.ConfigMap{}, 0)
 	if err := informer.SetWatchErrorHandler(func(*cache.Reflector, error) { t.relisted.Add(1) }); err != nil {
 		return nil, err
 	}
 	if _, err := informer.AddEventHandler(cache.ResourceEventHandlerFuncs{UpdateFunc: t.sees}); err != nil {
 		return nil, err
 	}
-	factory.Start(ctx.Done())
-	factory.WaitForCacheSync(ctx.Done())
+	go informer.RunWithContext(ctx)
+	cache.WaitForCacheSync(ctx.Done(), informer.HasSynced)
 	var writing context.Context
 	writing, t.stop = context.WithCancel(ctx)
-	for writer := range rate / writesEach {
+	for writer := range s.rate / writesEach {
 		name := metav1.ObjectMeta{Name: fmt.Sprint("counter-", writer)}
-		counter, err := client.CoreV1().ConfigMaps(namespace).Create(ctx, &corev1.ConfigMap{ObjectMeta: name}, metav1.CreateOptions{})
+		counter, err := maps.Create(ctx, &corev1.ConfigMap{ObjectMeta: name}, metav1.CreateOptions{})
 		if err != nil {
 			return nil, err
 		}
@@ -74,7 +83,8 @@ func (t *traffic) sees(before, now any) {
 	if !strings.HasPrefix(counter.Name, "counter-") {
 		return
 	}
-	if number(counter) != number(before.(*corev1.ConfigMap))+1 {
+	// The rollback of a prefix writes what has changed once more.
+	if step := number(counter) - number(before.(*corev1.ConfigMap)); step != 1 && (step != 0 || !t.rewrites) {
 		t.wrongEvents.Add(1)
 	}
 	t.mutex.Lock()
@@ -84,7 +94,7 @@ func (t *traffic) sees(before, now any) {
 
 // count writes each number on top of the version that was acknowledged last, so a lost one shows at once.
 func (t *traffic) count(ctx, writing context.Context, counter *corev1.ConfigMap) {
-	maps, turns := t.client.CoreV1().ConfigMaps(namespace), time.NewTicker(time.Second/writesEach)
+	maps, turns := t.maps, time.NewTicker(time.Second/writesEach)
 	defer turns.Stop()
 	for ; writing.Err() == nil; <-turns.C {
 		next := counter.DeepCopy()
@@ -97,10 +107,12 @@ func (t *traffic) count(ctx, writing context.Context, counter *corev1.ConfigMap)
 			t.mutex.Unlock()
 			continue
 		}
-		if t.failed.Add(1) <= 3 {
+		stored, unread := maps.Get(ctx, counter.Name, metav1.GetOptions{})
+		isRewritten := t.rewrites && apierrors.IsConflict(err) && unread == nil && number(stored) == number(counter)
+		if !isRewritten && t.failed.Add(1) <= 3 {
 			log.Print("a write has failed: ", err)
 		}
-		if stored, err := maps.Get(ctx, counter.Name, metav1.GetOptions{}); err == nil {
+		if unread == nil {
 			t.lost.Add(int64(max(0, number(counter)-number(stored))))
 			counter = stored
 		}
@@ -124,7 +136,7 @@ func (t *traffic) longestGap(since time.Time) (gap time.Duration, writes int) {
 func (t *traffic) finish(ctx context.Context) error {
 	t.stop()
 	t.ended.Wait()
-	stored, err := t.client.CoreV1().ConfigMaps(namespace).List(ctx, metav1.ListOptions{})
+	stored, err := t.maps.List(ctx, metav1.ListOptions{})
 	if err != nil {
 		return err
 	}

@@ -13,6 +13,9 @@ pub(super) fn of_rejection(rejection: &Rejection) -> (Code, String) {
         | Rejection::Users
         | Rejection::OwnData
         | Rejection::OtherStandby(_)
+        | Rejection::OtherPrefix(_)
+        | Rejection::BothSides(_)
+        | Rejection::Outside(_)
         | Rejection::OutOfTurn
         | Rejection::Differs(_) => Code::FailedPrecondition,
     };

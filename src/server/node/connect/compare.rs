@@ -16,7 +16,7 @@ use crate::{node::Freshness, source::Link, storage::off_thread};
 use base::{
     proto::{
         connect::{Recognised, mirror::Change},
-        etcdserverpb::HashKvRequest,
+        etcdserverpb::{HashKvRequest, HashKvResponse},
     },
     types::Revision,
 };
@@ -61,24 +61,40 @@ impl Duty {
         // its newest revision.
         let newest = link.head().await?.revision;
         let asked = at.filter(|at| *at < newest).unwrap_or(0);
-        let there = match link.call_within(HashKvRequest { revision: asked }, HASH_TIMEOUT).await {
-            Err(error) if error.is_compacted() => return Ok(Verdict::Unknown),
-            there => there?,
-        };
-        let hashed = if asked == 0 { there.header.unwrap_or_default().revision } else { asked };
         let patience = if at.is_some() { Duration::ZERO } else { REACH_TIMEOUT };
-        if self.head() < hashed && self.reach(hashed, patience).await.is_err() {
-            return Ok(Verdict::Unknown);
+        let has = |revision| async move {
+            self.head() >= revision || self.reach(revision, patience).await.is_ok()
+        };
+        let (revision, verdict) = if self.has_prefix() {
+            let revision = if asked == 0 { newest } else { asked };
+            match has(revision).await {
+                true => (revision, self.compare_prefix(link, revision).await?),
+                false => return Ok(Verdict::Unknown),
+            }
+        } else {
+            let hash = link.call_within(HashKvRequest { revision: asked }, HASH_TIMEOUT).await;
+            let there = match hash {
+                Err(error) if error.is_compacted() => return Ok(Verdict::Unknown),
+                there => there?,
+            };
+            let hashed = if asked == 0 { there.header.unwrap_or_default().revision } else { asked };
+            match has(hashed).await {
+                true => (hashed, self.compare_hash(&there, hashed).await?),
+                false => return Ok(Verdict::Unknown),
+            }
+        };
+        if verdict == Verdict::Same {
+            self.progress.send_modify(|progress| progress.compared = (revision, seconds_now()));
         }
+        Ok(verdict)
+    }
+
+    async fn compare_hash(&self, there: &HashKvResponse, hashed: i64) -> Result<Verdict, Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
         let floor = Revision::from_wire(there.compact_revision);
-        let ours = off_thread(move || view.keys().hash_as_if(floor, hashed)).await?;
-        match ours {
+        match off_thread(move || view.keys().hash_as_if(floor, hashed)).await? {
             None => Ok(Verdict::Unknown),
-            Some(hash) if hash == there.hash => {
-                self.progress.send_modify(|progress| progress.compared = (hashed, seconds_now()));
-                Ok(Verdict::Same)
-            }
+            Some(hash) if hash == there.hash => Ok(Verdict::Same),
             Some(_) => Err(Trouble::Apart(format!("HashKV differs at revision {hashed}"))),
         }
     }

@@ -56,7 +56,8 @@ impl Duty {
         let dir = self.parts.dir.as_deref().ok_or(io::Error::from(io::ErrorKind::Unsupported))?;
         let told = |bytes| self.progress.send_modify(|progress| progress.received_bytes = bytes);
         let file = link.snapshot(dir, told).await??;
-        Ok(off_thread(move || Received::open(file)).await?)
+        let prefix = self.begun.prefix.clone();
+        Ok(off_thread(move || Received::open(file, prefix)).await?)
     }
 
     /// Returns how many there were.

@@ -70,6 +70,13 @@ pub(super) struct Progress {
     pub(super) users_there: Option<auth::table::State>,
 }
 
+impl Progress {
+    /// The source's revision at the last look that is so old.
+    pub(super) fn revision_ago(&self, time: Duration) -> Option<i64> {
+        self.looks.iter().rfind(|(at, _)| at.elapsed() >= time).map(|(_, revision)| *revision)
+    }
+}
+
 impl Duty {
     /// Runs until it is dropped, or the connection is gone.
     pub(super) async fn run(self) {
@@ -81,6 +88,7 @@ impl Duty {
                 }
             }
             stage if stage.follows() => self.again_and_again(|| self.follow()).await,
+            _ if self.has_prefix() => self.again_and_again(|| self.keep_beside()).await,
             _ => {
                 tokio::join!(self.again_and_again(|| self.replay()), self.hold_leases());
             }

@@ -98,11 +98,15 @@ impl Duty {
     }
 
     async fn tail(&self, link: &Link) -> Result<Infallible, Trouble> {
-        let mut events = link.watch(source::everything(self.head() + 1)).await?;
+        let mut last = self.head();
+        let mut events = link.watch(source::everything(last + 1)).await?;
         let mut revisions = Revisions::default();
         loop {
             revisions.read(&mut events).await?;
             let mut complete = std::mem::take(&mut revisions.complete);
+            if self.has_prefix() {
+                narrow(&mut complete, &self.begun.prefix, &mut last);
+            }
             let fitting = complete.iter().take_while(|revision| fits(revision)).count();
             let has_gap = complete.drain(fitting..).next().is_some();
             self.add_leases(link, &mut complete).await?;
@@ -214,6 +218,20 @@ impl Revisions {
         self.complete.extend(self.open.take_if(|_| !response.fragment));
         Ok(())
     }
+}
+
+/// Leaves the changes of keys with a prefix, and the newest revision in any case: reads wait for it.
+/// `last` is the revision that was left before.
+fn narrow(revisions: &mut Vec<MirroredRevision>, prefix: &str, last: &mut i64) {
+    let newest = revisions.last().map(|it| it.revision);
+    revisions.retain_mut(|next| {
+        next.changes.retain(|kv| kv.key.starts_with(prefix.as_bytes()));
+        let is_left = !next.changes.is_empty() || Some(next.revision) == newest;
+        if is_left {
+            (next.skipped, *last) = (next.revision - *last - 1, next.revision);
+        }
+        is_left
+    });
 }
 
 /// Whether a revision can be one command. etcd overlooks some transactions that change a key twice,

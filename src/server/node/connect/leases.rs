@@ -74,7 +74,10 @@ pub(super) struct Found {
 
 impl Duty {
     /// The granted seconds of the leases here.
-    async fn leases_here(&self, freshness: Freshness) -> Result<HashMap<i64, i64>, Trouble> {
+    pub(super) async fn leases_here(
+        &self,
+        freshness: Freshness,
+    ) -> Result<HashMap<i64, i64>, Trouble> {
         let leases = self.now(freshness).await?.0.leases()?;
         Ok(leases.into_iter().map(|lease| (lease.id.get(), lease.ttl_secs)).collect())
     }
@@ -192,7 +195,7 @@ impl Duty {
                 return Ok(());
             }
             match link.call(LeaseRevokeRequest { id }).await {
-                Err(error) if !error.says("lease not found") => Err(error),
+                Err(error) if !error.lacks_lease() => Err(error),
                 Ok(_) | Err(_) => Ok(()),
             }
         };

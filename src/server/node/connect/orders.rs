@@ -1,7 +1,7 @@
 //! What people order about connected clusters, as the leader carries it out. Each order may be
 //! given again: one that has had its effect finds nothing left to do.
 
-mod steps;
+pub(super) mod steps;
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
     duty::Duty,
-    hindrances::{self, Here},
+    passage::IN_USE,
     posts::{Post, Posts},
     survey,
     switch::CATCH_UP_MAX,
@@ -17,29 +17,23 @@ use super::{
 };
 use crate::{
     connection::{Connections, Rejection},
-    node::{Freshness, space::free_bytes},
+    node::Freshness,
     source::{Link, Source},
-    state_machine,
+    state_machine::about,
 };
-use base::{
-    proto::{
-        command::command::Operation,
-        connect::{
-            ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
-            ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
-            Connection, ConnectionRemove, ConnectionSet, Connectivity, Stage, StageSet, Standby,
-            StandbyReport, clusters_asked::Order,
-        },
-        peer::Passed,
+use base::proto::{
+    command::command::Operation,
+    connect::{
+        ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
+        ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
+        Connection, ConnectionRemove, ConnectionSet, Connectivity, Stage, StageSet, Standby,
+        clusters_asked::Order,
     },
-    types::Format,
+    peer::Passed,
 };
 
 /// How long writes are counted for the first report.
 const FIRST_OBSERVED: Duration = Duration::from_secs(1);
-
-/// A client that has written through a standby within this time still uses it.
-const IN_USE: Duration = Duration::from_secs(15);
 
 /// How long a deletion waits for members, and for a source that is to be left in step.
 const DELETION_PATIENCE: Duration = Duration::from_secs(2);
@@ -71,11 +65,13 @@ impl Posts {
     }
 
     async fn connect(&self, order: ClustersConnectRequest) -> Done {
-        let ClustersConnectRequest { name, source, standby, read_only, force, dry_run } = order;
+        let ClustersConnectRequest { name, source, standby, read_only, force, dry_run, prefix } =
+            order;
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
             return Err(Trouble::BadName(name));
         }
+        check_prefix(&prefix, standby)?;
         let mut connection = Connection { name, source, cluster_id: 0 };
         let source = Source::new(&connection.source.clone().unwrap_or_default())?;
         let report = survey::look(&Ok(source.clone()), survey::unseen(&connection)).await;
@@ -91,19 +87,20 @@ impl Posts {
         if is_connected && self.is_itself(&source.link().await?, &report).await {
             return Err(Trouble::Itself);
         }
-        let report = self.completed(report).await?;
+        let report = self.completed(report, &prefix).await?;
         if let Some(hindrance) =
             report.hindrances.first().filter(|_| standby && report.standby.is_none())
         {
             return Err(Trouble::Hindered(hindrance.clone()));
         }
-        let steps = steps::connect(&report, standby, read_only);
+        let steps = steps::connect(&report, standby.then_some(&*prefix), read_only);
         if dry_run {
             return Ok(ClustersResponse { clusters: vec![report], steps, ..Default::default() });
         }
-        self.parts.formats.require(Format::CONNECTS).await?;
-        let set = ConnectionSet { connection: Some(connection), standby, read_only };
-        self.parts.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
+        let set = ConnectionSet { connection: Some(connection), standby, read_only, prefix };
+        let set = Operation::ConnectionSet(Box::new(set));
+        self.parts.formats.require(about(&set).format).await?;
+        self.parts.proposer.command(set).await?;
         let observed = Instant::now() + FIRST_OBSERVED;
         let post = self.post(&report.name).ok_or(Rejection::Changed)?;
         let name = post.report.send_replace(report).name;
@@ -125,7 +122,7 @@ impl Posts {
         let posts = if name.is_empty() { self.posts() } else { vec![self.known(name)?] };
         let mut clusters = Vec::new();
         for post in posts {
-            clusters.push(self.completed(post.told()).await?);
+            clusters.push(self.completed(post.told(), "").await?);
         }
         Ok(ClustersResponse { clusters, steps, ..ClustersResponse::default() })
     }
@@ -152,11 +149,17 @@ impl Posts {
             return self.list(name, vec![steps::unchanged(name, Stage::Following)]).await;
         }
         let (report, link) = self.unhindered(&duty).await?;
-        duty.check_rollback(&link).await?;
+        let steps = match duty.has_prefix() {
+            true => steps::give_back(&report, duty.lead(&link).await?),
+            false => duty.check_rollback(&link).await.map(|()| steps::rollback(&report))?,
+        };
         if order.dry_run {
-            return self.list(name, steps::rollback(&report)).await;
+            return self.list(name, steps).await;
         }
-        let switched = duty.roll_back(&link).await?;
+        let switched = match duty.has_prefix() {
+            true => duty.give_back(&link).await?,
+            false => duty.roll_back(&link).await?,
+        };
         self.list(name, vec![steps::switched(name, Stage::Following, &switched)]).await
     }
 
@@ -167,22 +170,47 @@ impl Posts {
         let _switching =
             is_held.then(|| self.switching.try_lock().map_err(|_| Trouble::Busy)).transpose()?;
         let standby = if is_held { self.unfenced().await? } else { Default::default() };
-        let leaves_raised = match (standby.stage(), self.duty(name)) {
-            (Stage::Following, Some(duty)) => may_leave(&duty, order.force).await?,
-            (Stage::Moved, Some(duty)) => {
+        let duty = self.duty(name);
+        if let Some(duty) = duty.as_ref().filter(|duty| duty.has_prefix() && !order.force)
+            && duty.passed(Passed { version: 0, after: i64::MAX }, DELETION_PATIENCE).await.forwards
+        {
+            return Err(Trouble::Forwards(name.clone()));
+        }
+        let leaves_raised = match (standby.stage(), &duty) {
+            (Stage::Following, Some(duty)) => may_leave(duty, order.force).await?,
+            (Stage::Moved, Some(duty)) if !duty.has_prefix() => {
                 // A source that does not answer is whole too, at an earlier revision.
                 let _ = duty.until_replayed(duty.head(), DELETION_PATIENCE).await;
                 false
             }
             _ => standby.leaves_raised,
         };
-        let steps = steps::delete(name, standby.stage(), leaves_raised);
+        let steps = steps::delete(name, &standby, leaves_raised);
         if order.dry_run {
             return self.list(name, steps).await;
         }
+        let compacted = match duty.filter(|_| standby.stage() != Stage::Copying) {
+            Some(duty) => duty.may_have_compaction_key().await.then_some(duty),
+            None => None,
+        };
+        self.forget(name, &standby, leaves_raised).await?;
+        if let Some(duty) = compacted {
+            duty.put_compaction_key().await?;
+        }
+        Ok(ClustersResponse { steps, ..ClustersResponse::default() })
+    }
+
+    /// Returns once the connection is gone.
+    async fn forget(
+        &self,
+        name: &str,
+        standby: &Standby,
+        leaves_raised: bool,
+    ) -> Result<(), Trouble> {
         match standby.stage() {
             Stage::Watched | Stage::Moved => {
-                let remove = Operation::ConnectionRemove(ConnectionRemove { name: name.clone() });
+                let remove =
+                    Operation::ConnectionRemove(ConnectionRemove { name: name.to_owned() });
                 self.parts.proposer.command(remove).await?;
             }
             Stage::Leaving => {}
@@ -195,21 +223,14 @@ impl Posts {
             (self.parts.connections.clone(), self.parts.raft.leadership());
         let own = self.parts.identity.member;
         tokio::select! {
-            _ = connections.wait_for(|now| now.named(name).is_none()) => {}
-            _ = leadership.wait_for(|now| now.leader != Some(own)) => {
-                return Err(Rejection::Changed.into());
-            }
+            _ = connections.wait_for(|now| now.named(name).is_none()) => Ok(()),
+            _ = leadership.wait_for(|now| now.leader != Some(own)) => Err(Rejection::Changed.into()),
         }
-        Ok(ClustersResponse { steps, ..ClustersResponse::default() })
     }
 
     /// The stage, without a fence that an earlier order has left.
     async fn unfenced(&self) -> Result<Standby, Trouble> {
-        let standby = self.connections().standby.clone();
-        if let Some(to) = standby.stage().unfenced() {
-            let set = StageSet { version: standby.version, to: to.into(), ..Default::default() };
-            self.parts.set_stage(set).await?;
-        }
+        self.parts.lift_fence().await?;
         Ok(self.connections().standby.clone())
     }
 
@@ -228,59 +249,12 @@ impl Posts {
     async fn unhindered(&self, duty: &Duty) -> Result<(ClusterReport, Link), Trouble> {
         let post = self.known(&duty.begun.name)?;
         post.look().await;
-        let report = self.completed(post.told()).await?;
+        let report = self.completed(post.told(), "").await?;
         let reason = Some(&report.reason).filter(|reason| !reason.is_empty());
         match reason.or(report.hindrances.first()) {
             Some(hindrance) => Err(Trouble::Hindered(hindrance.clone())),
             None => Ok((report, duty.source.link().await?)),
         }
-    }
-
-    /// Adds what depends on this cluster.
-    pub(super) async fn completed(
-        &self,
-        mut report: ClusterReport,
-    ) -> Result<ClusterReport, Trouble> {
-        let view = self.parts.reader.view(Freshness::Any).await?;
-        let (standby, mut here) = (view.standby()?, Here::default());
-        if standby.name == report.name {
-            let head = view.keys().revision().get();
-            let mut told = StandbyReport {
-                stage: standby.stage,
-                read_only: standby.read_only,
-                revision: head,
-                apart: standby.apart.clone(),
-                ..StandbyReport::default()
-            };
-            if let Some(duty) = self.duty(&report.name) {
-                let progress = duty.progress.borrow();
-                let seen = progress.looks.back().map_or(report.revision, |(_, seen)| *seen);
-                told.lag = match standby.stage().follows() {
-                    true => seen.max(report.revision) - head,
-                    false => head - progress.replayed.unwrap_or(seen),
-                }
-                .max(0);
-                (told.compared_revision, told.compared_at) = progress.compared;
-                (told.received_bytes, told.copied_bytes) =
-                    (progress.received_bytes, progress.copied_bytes);
-                (told.trouble, here.copies) = (progress.trouble.clone(), progress.copies);
-            }
-            report.standby = Some(told);
-        } else {
-            here.taken = match standby.stage() {
-                Stage::Watched => {
-                    state_machine::has_data(view.keys().snapshot())?.then_some(Rejection::OwnData)
-                }
-                _ => Some(Rejection::OtherStandby(standby.name.clone())),
-            };
-            here.free_bytes = self.parts.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
-            here.quota_bytes = u64::try_from(self.parts.settings.quota_backend_bytes).ok();
-        }
-        report.hindrances = hindrances::find(&report, &here);
-        if standby.name == report.name && !standby.apart.is_empty() {
-            report.hindrances.insert(0, steps::apart(&standby));
-        }
-        Ok(report)
     }
 
     fn known(&self, name: &str) -> Result<Arc<Post>, Trouble> {
@@ -295,6 +269,19 @@ impl Posts {
         let members = self.parts.members.borrow();
         members.rows.iter().flat_map(|row| row.member.client_ur_ls.clone()).collect()
     }
+}
+
+fn check_prefix(prefix: &str, standby: bool) -> Result<(), Trouble> {
+    let why = if !prefix.is_empty() && !standby {
+        "it needs --standby"
+    } else if prefix.contains(char::is_control) {
+        "it has a control character"
+    } else if prefix.starts_with("/registry/") && prefix.ends_with('/') {
+        "leave out the last slash, as API servers do when they ask for the revision of a kind"
+    } else {
+        return Ok(());
+    };
+    Err(Trouble::BadPrefix(prefix.to_owned(), why))
 }
 
 /// Whether a standby may become a cluster of its own, and then whether it needs a raised revision.
@@ -313,8 +300,7 @@ async fn may_leave(duty: &Duty, force: bool) -> Result<bool, Trouble> {
         Ok(()) if force => return Ok(false),
         Ok(()) => {}
     }
-    let old = duty.progress.borrow().looks.iter().rfind(|(at, _)| at.elapsed() >= IN_USE).copied();
-    let after = old.map_or(duty.begun.moved_at, |(_, revision)| revision);
+    let after = duty.progress.borrow().revision_ago(IN_USE).unwrap_or(duty.begun.moved_at);
     match duty.passed(Passed { version: 0, after }, DELETION_PATIENCE).await.revisions.is_empty() {
         true => Ok(false),
         false => Err(Trouble::InUse(duty.begun.name.clone())),

@@ -1,6 +1,7 @@
 //! The way of clients' requests on every member: into this cluster's log, or on to the source.
 
 mod leases;
+mod outside;
 mod reads;
 mod writes;
 
@@ -41,6 +42,9 @@ const AT_SOURCE_MAX: u32 = 4096;
 /// Revisions that are remembered as having been made through this member: eight megabytes.
 const PASSED_MAX: usize = 1 << 20;
 
+/// A client that has written through a member within this time still uses it.
+pub(super) const IN_USE: Duration = Duration::from_secs(15);
+
 /// Pause before the source is tried again with a request that has had no effect.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -55,6 +59,8 @@ struct Shared {
     /// Shared by all requests that are at the source. Whoever has it alone knows of none.
     at_source: Arc<RwLock<()>>,
     passed: Mutex<VecDeque<i64>>,
+    /// When a client last wrote a key that only the source keeps.
+    forwarded: Mutex<Option<Instant>>,
     rounds: mpsc::Sender<reads::Waiting>,
     /// When the source was last asked for its revision, and the answer.
     seen: Mutex<Option<(Instant, i64)>>,
@@ -90,8 +96,9 @@ impl Passage {
     pub(crate) fn new(parts: Parts) -> (Passage, impl Future<Output = ()> + Send + 'static) {
         let (rounds, inbox) = mpsc::channel(reads::QUEUE_MAX);
         let at_source = Arc::new(RwLock::with_max_readers((), AT_SOURCE_MAX));
-        let (source, passed, seen) = Default::default();
-        let passage = Passage(Arc::new(Shared { parts, source, at_source, passed, rounds, seen }));
+        let (source, passed, forwarded, seen) = Default::default();
+        let passage =
+            Passage(Arc::new(Shared { parts, source, at_source, passed, forwarded, rounds, seen }));
         (passage.clone(), passage.make_rounds(inbox))
     }
 
@@ -109,6 +116,7 @@ impl Passage {
         let passed = lock(&self.0.passed);
         Some(PassedReply {
             revisions: passed.iter().copied().filter(|it| *it > asked.after).collect(),
+            forwards: lock(&self.0.forwarded).is_some_and(|at| at.elapsed() < IN_USE),
         })
     }
 

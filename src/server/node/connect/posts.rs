@@ -23,8 +23,8 @@ use super::{
 use crate::source::{self, Source};
 use base::{
     proto::{
-        connect::{self, ClusterReport, Connection, Connectivity, StageSet},
-        etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
+        connect::{self, ClusterReport, Connection, Connectivity},
+        etcdserverpb::WatchResponse,
     },
     telemetry::METERS,
 };
@@ -73,25 +73,19 @@ impl Posts {
         let (mut connections, mut leadership) =
             (self.parts.connections.clone(), self.parts.raft.leadership());
         loop {
-            let standby = connections.borrow_and_update().standby.clone();
-            let has_posts = !self.manned().posts.is_empty();
-            self.meter().await;
-            let lifted = standby.stage().unfenced().filter(|_| self.parts.raft.leads());
-            if let (Some(to), Ok(_switching)) = (lifted, self.switching.try_lock()) {
-                let set =
-                    StageSet { version: standby.version, to: to.into(), ..Default::default() };
-                if self.parts.set_stage(set).await.is_ok() {
-                    warn!(
-                        name = standby.name,
-                        "gave up a switch; writes go where they went before"
-                    );
-                }
+            let is_fenced = connections.borrow_and_update().standby.stage().unfenced().is_some();
+            let (is_fenced, has_posts) =
+                (is_fenced && self.parts.raft.leads(), !self.posts().is_empty());
+            self.meter();
+            if is_fenced && let Ok(_switching) = self.switching.try_lock() {
+                // If that fails, it is tried again.
+                let _ = self.parts.lift_fence().await;
             }
             let changed = tokio::select! {
                 biased;
                 changed = connections.changed() => changed,
                 changed = leadership.changed() => changed,
-                () = sleep(FENCE_LOOK), if lifted.is_some() => Ok(()),
+                () = sleep(FENCE_LOOK), if is_fenced => Ok(()),
                 () = sleep(LOOK), if has_posts => Ok(()),
             };
             if changed.is_err() {
@@ -100,11 +94,10 @@ impl Posts {
         }
     }
 
-    async fn meter(&self) {
+    fn meter(&self) {
         for post in self.posts() {
             let report = post.report.borrow().clone();
-            let Ok(report) = self.completed(report).await else { return };
-            let standby = report.standby.as_ref().map(|it| (it.lag, !it.apart.is_empty()));
+            let standby = self.standby_report(&report).map(|it| (it.lag, !it.apart.is_empty()));
             let is_up = report.connectivity() == Connectivity::Connected;
             METERS.connected.show(&report.name, is_up, standby);
         }
@@ -131,8 +124,11 @@ impl Posts {
             true => self.parts.connections.borrow().clone(),
             false => Arc::default(),
         };
-        let is_mirrored =
-            |name: &str| name == now.standby.name && now.standby.stage() != connect::Stage::Copying;
+        let is_mirrored = |name: &str| {
+            name == now.standby.name
+                && now.standby.stage() != connect::Stage::Copying
+                && now.standby.prefix.is_empty()
+        };
         let mut before = std::mem::take(&mut manned.posts);
         for connection in &now.list {
             let (name, is_mirrored) = (&connection.name, is_mirrored(&connection.name));
@@ -239,9 +235,7 @@ impl Post {
     }
 
     async fn observe_here(&self, parts: &Parts) {
-        let mut session = parts.hub.open(usize::MAX);
-        let create = RequestUnion::CreateRequest(source::everything(0));
-        session.request(WatchRequest { request_union: Some(create) });
+        let mut session = parts.hub.watch(source::everything(0));
         while session.next_response().await.is_ok_and(|response| self.count(&response)) {}
     }
 

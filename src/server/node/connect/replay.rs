@@ -9,6 +9,8 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
+pub(super) use txns::changed_at;
+
 use super::{compare::Verdict, duty::Duty, leases, trouble::Trouble};
 use crate::{
     node::Freshness,
@@ -179,7 +181,7 @@ impl Sent {
         let (last, mut sent) = (before + number(answers.len()), Sent::default());
         for answer in answers {
             match answer {
-                Err(error) if error.says("lease not found") => sent.lacks_lease = true,
+                Err(error) if error.lacks_lease() => sent.lacks_lease = true,
                 Err(error) if error.says("too many operations") || error.says("large") => {
                     sent.too_much = Some(error);
                 }

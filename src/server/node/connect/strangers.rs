@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::{duty::Duty, follow::LOOKS_KEPT, trouble::Trouble};
 use crate::{
@@ -36,6 +36,8 @@ pub(super) struct Known {
     pub(super) revisions: HashSet<i64>,
     /// A member that has not answered.
     pub(super) silent: Option<String>,
+    /// Whether clients have lately written keys that only the source keeps.
+    pub(super) forwards: bool,
 }
 
 /// Revisions of strangers.
@@ -53,9 +55,7 @@ impl Duty {
         let mut progress = self.progress.subscribe();
         let found = async {
             loop {
-                let is_old = |(at, _): &&(Instant, i64)| at.elapsed() >= time;
-                let old = progress.borrow_and_update().looks.iter().rfind(is_old).copied();
-                if let Some((_, revision)) = old {
+                if let Some(revision) = progress.borrow_and_update().revision_ago(time) {
                     return revision;
                 }
                 // The sender is this duty's own.
@@ -79,10 +79,13 @@ impl Duty {
             }
         };
         let asking: Vec<_> = rows.iter().map(|row| ask(MemberId(row.member.id))).collect();
-        let mut known = Known { revisions: HashSet::new(), silent: None };
+        let mut known = Known { revisions: HashSet::new(), silent: None, forwards: false };
         for (row, answer) in rows.iter().zip(join_all(asking).await) {
             match answer {
-                Some(answer) => known.revisions.extend(answer.revisions),
+                Some(answer) => {
+                    known.revisions.extend(answer.revisions);
+                    known.forwards |= answer.forwards;
+                }
                 None => known.silent = Some(row.member.name.clone()),
             }
         }
@@ -98,7 +101,7 @@ impl Duty {
         leases: HashSet<i64>,
     ) -> Result<(), Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
-        let Known { revisions, silent } = known;
+        let Known { revisions, silent, .. } = known;
         let found = off_thread(move || Strangers::find(&view, (after, last), &revisions, &leases));
         match (found.await?, silent) {
             (Strangers { revisions: 0, .. }, _) => Ok(()),

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{Parts, compare::Verdict, duty::Duty, trouble::Trouble};
 use crate::{node::Freshness, source::Link};
@@ -44,6 +44,17 @@ impl Parts {
         self.proposer.command(Operation::StageSet(set)).await?;
         Ok(())
     }
+
+    /// Gives a switch up, if one is under way. Only for whoever holds the lock for switching.
+    pub(super) async fn lift_fence(&self) -> Result<(), Trouble> {
+        let standby = self.connections.borrow().standby.clone();
+        if let Some(to) = standby.stage().unfenced() {
+            let set = StageSet { version: standby.version, to: to.into(), ..Default::default() };
+            self.set_stage(set).await?;
+            warn!(name = standby.name, "gave up a switch; writes go where they went before");
+        }
+        Ok(())
+    }
 }
 
 impl Duty {
@@ -75,7 +86,9 @@ impl Duty {
                     return Err(Trouble::UsersChange);
                 }
                 match (last?.revision, leases) {
-                    (last, Some(leases)) if last == before => break (last, leases),
+                    (last, Some(leases)) if last == before || self.has_prefix() => {
+                        break (last, leases);
+                    }
                     _ => sleep(SETTLING).await,
                 }
             };
@@ -84,7 +97,7 @@ impl Duty {
             self.take_leases(leases).await?;
             Ok(last)
         };
-        self.switch((Stage::Fenced, Stage::Moved), level).await
+        self.switch((Stage::Fenced, Stage::Moved), FENCE_MAX, level).await
     }
 
     /// Whether a rollback could happen now.
@@ -116,7 +129,7 @@ impl Duty {
                 false => Err(Trouble::Uncompared),
             }
         };
-        self.switch((Stage::FencedBack, Stage::Following), level).await
+        self.switch((Stage::FencedBack, Stage::Following), FENCE_MAX, level).await
     }
 
     async fn require_same(&self, link: &Link) -> Result<(), Trouble> {
@@ -133,17 +146,18 @@ impl Duty {
 
     /// `level` is given the version of the fence, and returns the last revision of both sides. A
     /// fence that is left is lifted by whoever keeps the posts.
-    async fn switch<F: Future<Output = Result<i64, Trouble>>>(
+    pub(super) async fn switch<F: Future<Output = Result<i64, Trouble>>>(
         &self,
         (fence, to): (Stage, Stage),
+        limit: Duration,
         level: impl FnOnce(u64) -> F,
     ) -> Result<Switched, Trouble> {
         let begun = Instant::now();
         let version = self.now(Freshness::Any).await?.1.version;
         self.parts.set_stage(StageSet { version, to: fence.into(), ..Default::default() }).await?;
         let version = self.now(Freshness::Any).await?.1.version;
-        let revision = timeout(FENCE_MAX, Box::pin(level(version))).await;
-        let revision = revision.map_err(|_| Trouble::Slow(FENCE_MAX))??;
+        let revision = timeout(limit, Box::pin(level(version))).await;
+        let revision = revision.map_err(|_| Trouble::Slow(limit))??;
         let set = StageSet { version, to: to.into(), revision, leaves_raised: false };
         self.parts.set_stage(set).await?;
         let (name, waited) = (&self.begun.name, begun.elapsed());

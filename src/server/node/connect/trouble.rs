@@ -48,6 +48,16 @@ pub(super) enum Trouble {
     Slow(Duration),
     #[error("{0:?} is no name: use up to 63 letters, digits, dots, hyphens and underscores")]
     BadName(String),
+    #[error("{0:?} is no prefix to move: {1}")]
+    BadPrefix(String, &'static str),
+    #[error(
+        "the source would need {0} writes to reach this cluster's revision; restore it from a snapshot of its own with --bump-revision {0} --mark-compacted first"
+    )]
+    FarAhead(i64),
+    #[error(
+        "clients write other keys of {0} through this cluster, and would find them gone; point them at the source, or use --force"
+    )]
+    Forwards(String),
     #[error("no cluster is connected as {0}")]
     Unknown(String),
     #[error(

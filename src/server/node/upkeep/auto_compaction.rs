@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::{
-    node::{Caller, Error, Node, leader::turns::while_leading},
+    node::{Error, Node, leader::turns::while_leading},
     state_machine::Rejection,
 };
 use base::proto::etcdserverpb::CompactionRequest;
@@ -152,7 +152,7 @@ fn current(node: &Node) -> i64 {
 /// A revision that has been compacted already counts as done.
 async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
     let request = CompactionRequest { revision, physical: false };
-    match node.passage.propose(&Caller::default(), request).await {
+    match node.passage.compact_here(request).await {
         Ok(_) => Ok(()),
         Err(Error::Rejected(Rejection::Compacted(_))) => Ok(()),
         Err(error) => Err(error),

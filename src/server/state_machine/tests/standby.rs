@@ -16,7 +16,7 @@ fn connect(name: &str) -> Operation {
     Operation::ConnectionSet(Box::new(ConnectionSet {
         connection,
         standby: true,
-        read_only: false,
+        ..ConnectionSet::default()
     }))
 }
 
@@ -46,7 +46,10 @@ impl Machine {
     /// Copies the source's snapshot, or no more than so many parts of it.
     fn copy(&mut self, source: &Machine, most: usize) {
         let file = tempfile::tempfile().unwrap();
-        let received = Received::open(exchange::save(&source.storage.snapshot(), file).unwrap().0);
+        let received = Received::open(
+            exchange::save(&source.storage.snapshot(), file).unwrap().0,
+            self.view().standby().unwrap().prefix,
+        );
         let (received, view) = (received.unwrap(), self.view());
         let complete = view.standby().unwrap().copy.unwrap_or_default().complete;
         let complete = view.keys().revision().max(Revision::from_wire(complete.max(1)).unwrap());
@@ -113,7 +116,7 @@ fn revision(revision: i64, key: &'static str, created: i64, version: i64) -> Mir
         ..Default::default()
     };
     let leases = vec![MirroredLease { id: 7, ttl_secs: 30, remaining_secs: 0 }];
-    Mirrored::Revision(MirroredRevision { revision, changes: vec![kv], leases })
+    Mirrored::Revision(MirroredRevision { revision, changes: vec![kv], leases, skipped: 0 })
 }
 
 #[test]

@@ -5,17 +5,26 @@ use indicatif::HumanBytes;
 use crate::{node::connect::switch::Switched, state_machine::RAISED_BY};
 use base::proto::connect::{ClusterReport, Stage, Standby};
 
-pub(super) fn connect(report: &ClusterReport, standby: bool, read_only: bool) -> Vec<String> {
+/// `standby` has the prefix of a standby, which is empty for all keys.
+pub(super) fn connect(
+    report: &ClusterReport,
+    standby: Option<&str>,
+    read_only: bool,
+) -> Vec<String> {
     let ClusterReport { name, revision, .. } = report;
     let mut steps = vec![format!("Watch over {name} at {}.", report.endpoints.join(", "))];
-    if !standby {
-        return steps;
-    }
+    let Some(prefix) = standby else { return steps };
     if report.standby.is_none() {
         let size = HumanBytes(report.db_size.unsigned_abs());
         steps.push(format!("Copy a snapshot of {size}, at revision {revision} or later."));
     }
-    steps.push(format!("Follow the revisions, leases and users of {name}, and compare HashKV."));
+    steps.push(match prefix {
+        "" => format!("Follow the revisions, leases and users of {name}, and compare HashKV."),
+        _ => format!(
+            "Follow and compare the keys that begin with {prefix}, with the leases and users of \
+             {name}. Pass requests about other keys on to it."
+        ),
+    });
     steps.push(match read_only {
         true => "Serve reads and watches, and refuse writes.".to_owned(),
         false => format!("Serve reads and watches, and pass writes on to {name}."),
@@ -32,7 +41,12 @@ pub(super) fn cutover(report: &ClusterReport, ours: &[String]) -> Vec<String> {
             report.revision
         ),
         "Let the writes go on here.".to_owned(),
-        format!("Repeat each revision at {}, for a rollback.", report.endpoints.join(", ")),
+        match prefix(report) {
+            "" => {
+                format!("Repeat each revision at {}, for a rollback.", report.endpoints.join(", "))
+            }
+            prefix => format!("Count the revisions of {prefix} here, apart from those of {name}."),
+        },
     ]
 }
 
@@ -48,6 +62,22 @@ pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
     ]
 }
 
+/// The rollback of a prefix. The source is behind by `lead` revisions.
+pub(super) fn give_back(report: &ClusterReport, lead: i64) -> Vec<String> {
+    let (name, prefix) = (&report.name, prefix(report));
+    let mut steps = rollback(report);
+    steps[0] = format!("Let writes under {prefix} wait.");
+    steps[1] = format!("Write each key there at {name} that has changed since the cutover.");
+    if lead > 0 {
+        steps.insert(0, format!("Raise the revision of {name} by {lead} writes."));
+    }
+    steps
+}
+
+fn prefix(report: &ClusterReport) -> &str {
+    report.standby.as_ref().map_or("", |standby| &standby.prefix)
+}
+
 pub(super) fn switched(name: &str, to: Stage, switched: &Switched) -> String {
     let (revision, waited) = (switched.revision, switched.waited.as_millis());
     let who = if to == Stage::Moved { "This cluster" } else { name };
@@ -61,10 +91,13 @@ pub(super) fn unchanged(name: &str, stage: Stage) -> String {
     )
 }
 
-pub(super) fn delete(name: &str, stage: Stage, is_raised: bool) -> Vec<String> {
-    let here = match stage {
+pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<String> {
+    let here = match standby.stage() {
         Stage::Watched => None,
         Stage::Copying => Some("Discard the unfinished copy.".to_owned()),
+        Stage::Moved if !standby.prefix.is_empty() => {
+            Some(format!("Stop passing requests on to {name}, and rule out a rollback."))
+        }
         Stage::Moved => Some(format!("Stop keeping {name} in step, which rules out a rollback.")),
         _ if is_raised => Some(format!(
             "Keep the copy as a cluster of its own, with its revision raised by {RAISED_BY} and \
@@ -76,7 +109,7 @@ pub(super) fn delete(name: &str, stage: Stage, is_raised: bool) -> Vec<String> {
 }
 
 /// Why there can be no switch, and what helps.
-pub(super) fn apart(standby: &Standby) -> String {
+pub(in crate::node::connect) fn apart(standby: &Standby) -> String {
     let Standby { name, apart, .. } = standby;
     match standby.stage().follows() {
         true => format!("{name} is no longer followed, and the copy is kept as it was: {apart}"),

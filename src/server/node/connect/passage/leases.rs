@@ -1,5 +1,7 @@
 //! The time of leases, from the side that keeps it.
 
+use std::collections::HashSet;
+
 use tokio::time::{Instant, sleep};
 
 use super::{Passage, RETRY, Ticket, Way, refused};
@@ -25,7 +27,7 @@ impl Passage {
             link.head().await?;
             Ok(link.renew(vec![id.get()]).await?.pop().filter(|ttl| *ttl > 0))
         };
-        self.ask(|| self.parts().leases.keep_alive(id), there).await
+        self.ask(|| self.parts().leases.keep_alive(id), there, Option::or).await
     }
 
     /// As [`Leases::time_to_live`](crate::node::Leases::time_to_live).
@@ -35,7 +37,7 @@ impl Passage {
             let left = TimeToLive { remaining_secs: time.ttl, granted_secs: time.granted_ttl };
             Ok((time.granted_ttl > 0).then_some(left))
         };
-        self.ask(|| self.parts().leases.time_to_live(id), there).await
+        self.ask(|| self.parts().leases.time_to_live(id), there, Option::or).await
     }
 
     /// As [`Leases::list`](crate::node::Leases::list).
@@ -45,15 +47,22 @@ impl Passage {
             let ids = link.leases().await?.into_iter().filter_map(LeaseId::from_wire).collect();
             Ok((self.parts().reader.view(Freshness::Any).await?, ids))
         };
-        self.ask(|| self.parts().leases.list(), there).await
+        let both = |(view, mut ids): (View, Vec<LeaseId>), (_, there): (View, Vec<LeaseId>)| {
+            let here: HashSet<LeaseId> = ids.iter().copied().collect();
+            ids.extend(there.into_iter().filter(|id| !here.contains(id)));
+            (view, ids)
+        };
+        self.ask(|| self.parts().leases.list(), there, both).await
     }
 
     /// For what may be asked twice: an answer counts only if its side has kept the time until then.
-    /// `there` is also told whether the standby is read-only.
+    /// `there` is also told whether the standby is read-only. Where a prefix has moved here, both
+    /// sides keep leases, and `both` makes one answer of theirs.
     async fn ask<T, Here, There>(
         &self,
         here: impl Fn() -> Here,
         there: impl Fn(Link, bool) -> There,
+        both: impl FnOnce(T, T) -> T,
     ) -> Result<T, Error>
     where
         Here: Future<Output = Result<T, Error>>,
@@ -69,7 +78,7 @@ impl Passage {
                 {
                     Way::There(ticket) => ticket,
                     Way::Here(version) => tokio::select! {
-                        answer = here() => return answer,
+                        answer = here() => return Ok((answer?, self.has_prefix())),
                         () = self.until(|now| now.version != version) => continue,
                     },
                 };
@@ -79,12 +88,18 @@ impl Passage {
                     answer => {
                         let view = self.parts().reader.view(Freshness::Linearizable).await?;
                         if view.standby()?.epoch == epoch {
-                            return answer;
+                            return Ok::<_, Error>((answer?, false));
                         }
                     }
                 }
                 drop(_at_source);
                 sleep(RETRY).await;
+            }
+        };
+        let asking = async {
+            match asking.await? {
+                (answer, false) => Ok(answer),
+                (answer, true) => Ok(both(answer, there(self.link(deadline).await?, false).await?)),
             }
         };
         // Boxed: it is large and rare.

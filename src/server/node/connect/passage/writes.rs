@@ -15,7 +15,7 @@ use base::{
     proto::{
         command::command,
         connect::{Mirror, MirroredLease, MirroredLeases, Stage, mirror::Change},
-        etcdserverpb::{ResponseHeader, TxnResponse, response_op::Response},
+        etcdserverpb::{CompactionRequest, ResponseHeader, TxnResponse, response_op::Response},
     },
     types::Revision,
 };
@@ -24,9 +24,9 @@ use base::{
 const COMPACTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What the source has done.
-struct Answered {
-    reply: Reply,
-    header: Option<ResponseHeader>,
+pub(super) struct Answered {
+    pub(super) reply: Reply,
+    pub(super) header: Option<ResponseHeader>,
     has_made_revision: bool,
     /// What no watch tells of it.
     untold: Option<Change>,
@@ -47,6 +47,17 @@ impl Passage {
         O::reply(reply, revision).ok_or(Error::Stopped)
     }
 
+    /// Compacts this cluster's own history, whatever a source has.
+    ///
+    /// # Errors
+    /// As [`Proposer::propose`](crate::node::Proposer::propose).
+    pub async fn compact_here(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
+        if self.stage() == Stage::Moved && !self.has_prefix() {
+            self.wait_for_replay(&compaction).await;
+        }
+        self.parts().proposer.propose(&Caller::default(), compaction).await
+    }
+
     async fn write(
         &self,
         caller: &Caller,
@@ -58,9 +69,16 @@ impl Passage {
         }
         let deadline = self.deadline();
         loop {
+            if self.has_prefix()
+                && let Some(done) = self.write_outside(caller, &operation).await?
+            {
+                return Ok(done);
+            }
             let written = match self.way(deadline).await? {
                 Way::Here(_) => {
-                    self.wait_for_replay(&operation).await;
+                    if let command::Operation::Compact(compaction) = &operation {
+                        self.wait_for_replay(compaction).await;
+                    }
                     self.parts().proposer.propose(caller, operation.clone()).await
                 }
                 Way::There(ticket) if ticket.read_only => Err(refused(Refused::ReadOnly)),
@@ -118,8 +136,7 @@ impl Passage {
 
     /// A source that lacks revisions which are compacted here can't be given them any more. One
     /// that does not answer is not waited for: this cluster must not fill up.
-    async fn wait_for_replay(&self, operation: &command::Operation) {
-        let command::Operation::Compact(compaction) = operation else { return };
+    async fn wait_for_replay(&self, compaction: &CompactionRequest) {
         let is_in_step = self.parts().connections.borrow().standby.apart.is_empty();
         let replayed = async {
             while self.source()?.link().await?.head().await?.revision < compaction.revision {
@@ -133,7 +150,7 @@ impl Passage {
     }
 }
 
-async fn send(link: &Link, operation: command::Operation) -> Result<Answered, Error> {
+pub(super) async fn send(link: &Link, operation: command::Operation) -> Result<Answered, Error> {
     let of_keys = |header, has_made_revision, reply| Answered {
         reply,
         header,

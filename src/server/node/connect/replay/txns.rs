@@ -108,7 +108,7 @@ fn is_put(kv: &KeyValue) -> bool {
 }
 
 /// 0 for a key that is missing.
-fn changed_at(key: &Bytes, revision: i64) -> Compare {
+pub(in crate::node::connect) fn changed_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         key: key.clone(),
         target: CompareTarget::Mod.into(),

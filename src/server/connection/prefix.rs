@@ -1,0 +1,152 @@
+//! Which side keeps the keys of a request, where only those with a prefix are moved.
+
+use bytes::Bytes;
+
+use super::Rejection;
+use base::{
+    proto::{
+        command::command::Operation,
+        etcdserverpb::{RangeRequest, TxnRequest, WatchCreateRequest, request_op::Request},
+    },
+    types::KeyRange,
+};
+
+/// Where keys are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// In this cluster: they have the prefix, or there is none.
+    Here,
+    /// At the source alone.
+    There,
+}
+
+/// A request that may name keys.
+pub trait NamesKeys {
+    /// Gives `visit` each key, with the end of its range as the wire has it.
+    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes));
+
+    /// [`Side::Here`] for a request without keys.
+    ///
+    /// # Errors
+    /// It names keys of both sides.
+    fn side(&self, prefix: &str) -> Result<Side, Rejection> {
+        if prefix.is_empty() {
+            return Ok(Side::Here);
+        }
+        let (start, end) = bounds(prefix);
+        let (mut is_here, mut is_there) = (false, false);
+        self.each_range(&mut |key, range_end| {
+            let is_inside = key.starts_with(&start);
+            let (goes_in, goes_out) = match KeyRange::from_wire(key.clone(), range_end.clone()) {
+                KeyRange::One(_) => (false, false),
+                KeyRange::Between(_, until) => (until > start, until > end),
+                KeyRange::From(_) => (true, true),
+            };
+            is_here |= is_inside || *key < start && goes_in;
+            is_there |= !is_inside || goes_out;
+        });
+        match (is_here, is_there) {
+            (true, true) => Err(Rejection::BothSides(prefix.to_owned())),
+            (false, true) => Ok(Side::There),
+            (_, false) => Ok(Side::Here),
+        }
+    }
+
+    /// # Errors
+    /// It names a key that this cluster does not keep.
+    fn check_here(&self, prefix: &str) -> Result<(), Rejection> {
+        match self.side(prefix)? {
+            Side::Here => Ok(()),
+            Side::There => Err(Rejection::Outside(prefix.to_owned())),
+        }
+    }
+}
+
+/// The first key with a prefix that is not empty, and the first behind all those.
+pub fn bounds(prefix: &str) -> (Bytes, Bytes) {
+    let mut end = prefix.as_bytes().to_vec();
+    if let Some(last) = end.last_mut() {
+        // No byte of UTF-8 is 0xFF.
+        *last += 1;
+    }
+    (Bytes::copy_from_slice(prefix.as_bytes()), end.into())
+}
+
+impl NamesKeys for RangeRequest {
+    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+        visit(&self.key, &self.range_end);
+    }
+}
+
+impl NamesKeys for WatchCreateRequest {
+    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+        visit(&self.key, &self.range_end);
+    }
+}
+
+impl NamesKeys for TxnRequest {
+    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+        self.compare.iter().for_each(|compare| visit(&compare.key, &compare.range_end));
+        for operation in self.success.iter().chain(&self.failure) {
+            match &operation.request {
+                Some(Request::RequestRange(range)) => range.each_range(visit),
+                Some(Request::RequestPut(put)) => visit(&put.key, &Bytes::new()),
+                Some(Request::RequestDeleteRange(delete)) => visit(&delete.key, &delete.range_end),
+                Some(Request::RequestTxn(nested)) => nested.each_range(visit),
+                None => {}
+            }
+        }
+    }
+}
+
+impl NamesKeys for Operation {
+    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+        match self {
+            Operation::Put(put) => visit(&put.key, &Bytes::new()),
+            Operation::DeleteRange(delete) => visit(&delete.key, &delete.range_end),
+            Operation::Txn(txn) => txn.each_range(visit),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::proto::etcdserverpb::{Compare, PutRequest, RequestOp};
+
+    #[track_caller]
+    fn check(key: &'static str, range_end: &'static str, expected: Option<Side>) {
+        let range =
+            RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+        assert_eq!(range.side("/m").ok(), expected);
+        assert_eq!(range.side(""), Ok(Side::Here));
+    }
+
+    #[test]
+    fn a_range_lies_on_one_side_or_is_refused() {
+        check("/m", "", Some(Side::Here));
+        check("/m", "/n", Some(Side::Here));
+        check("/m/a", "/m/b", Some(Side::Here));
+        check("/", "", Some(Side::There));
+        check("/a", "/m", Some(Side::There));
+        check("/n", "\0", Some(Side::There));
+        check("/a", "/m\0", None);
+        check("/m", "/n\0", None);
+        check("/m/a", "\0", None);
+        check("\0", "\0", None);
+    }
+
+    #[test]
+    fn all_parts_of_a_transaction_count() {
+        let within = |request| vec![RequestOp { request: Some(request) }];
+        let put = Request::RequestPut(PutRequest { key: "/m/a".into(), ..PutRequest::default() });
+        let nested = TxnRequest { success: within(put), ..TxnRequest::default() };
+        let mut txn =
+            TxnRequest { failure: within(Request::RequestTxn(nested)), ..Default::default() };
+        assert_eq!(txn.side("/m"), Ok(Side::Here));
+        assert_eq!(txn.side("/a"), Ok(Side::There));
+        txn.compare.push(Compare { key: "/a".into(), ..Compare::default() });
+        assert_eq!(txn.side("/m"), Err(Rejection::BothSides("/m".to_owned())));
+    }
+}
