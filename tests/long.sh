@@ -24,6 +24,7 @@ run simulate-witness
 run fuzz SECONDS_EACH=60
 if command -v go >/dev/null; then
     run etcd-suite
+    run interop-older
     run kubernetes
     run jetcd
     run bench-trial

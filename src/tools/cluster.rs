@@ -13,7 +13,7 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use tonic::{Code, Request, Status, transport::Channel};
+use tonic::{Code, transport::Channel};
 
 use base::{
     proto::connect::{
@@ -211,13 +211,8 @@ async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse,
         let at = connection.endpoints().join(",");
         Failure { message: format!("no Orrery answers at {at}: {}", failure.message), ..failure }
     })?;
-    let token = connection.token(channel.clone()).await?;
-    let mut client = ClustersClient::with_interceptor(channel, move |mut request: Request<()>| {
-        if let Some(token) = token.clone() {
-            request.metadata_mut().insert("token", token);
-        }
-        Ok::<_, Status>(request)
-    });
+    let user = connection.as_user(channel.clone()).await?;
+    let mut client = ClustersClient::with_interceptor(channel, user);
     let done = match order {
         Order::Connect(order) => client.add(order).await,
         Order::List(order) => client.list(order).await,

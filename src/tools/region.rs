@@ -15,7 +15,7 @@ use std::{
 };
 
 use clap::{Parser, Subcommand, ValueEnum};
-use tonic::{Code, Request, Status, transport::Channel};
+use tonic::{Code, Status, transport::Channel};
 
 use super::output::{self, Output, State};
 use base::{
@@ -27,7 +27,7 @@ use base::{
     tls::Pair,
     tool::{
         Parsed,
-        client::{Connection, duration, interrupted},
+        client::{AsUser, Connection, duration, interrupted},
         failure::{self, Exit, Failure, failed},
         parse,
     },
@@ -189,17 +189,11 @@ impl Arguments {
         };
         runtime.block_on(connection.within_limit(async {
             let channel = connection.dial_any().await?;
-            let token = match asked.is_forced() {
-                Some(true) => None,
-                Some(false) | None => connection.token(channel.clone()).await?,
+            let user = match asked.is_forced() {
+                Some(true) => AsUser::default(),
+                Some(false) | None => connection.as_user(channel.clone()).await?,
             };
-            let authorized = move |mut request: Request<()>| {
-                if let Some(token) = token.clone() {
-                    request.metadata_mut().insert("token", token);
-                }
-                Ok::<_, Status>(request)
-            };
-            asked.answer(RegionsClient::with_interceptor(channel, authorized), format).await
+            asked.answer(RegionsClient::with_interceptor(channel, user), format).await
         }))
     }
 }

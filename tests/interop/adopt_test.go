@@ -63,7 +63,7 @@ func TestADataDirectoryIsAdoptedAndHandedBack(t *testing.T) {
 	c.restart(0)
 
 	back := exec.Command("sh", "-c", must(strconv.Unquote(printed[1])))
-	back.Env = append(os.Environ(), "PATH="+filepath.Dir(etcd(t))+":"+os.Getenv("PATH"))
+	back.Env = append(os.Environ(), "PATH="+filepath.Dir(etcdutl(t))+":"+os.Getenv("PATH"))
 	if output, err := back.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, output)
 	}

@@ -188,7 +188,8 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	good, root := client(time.Time{}), "--source-user=root:"+password("root")
 	w.refuses("try https://", "connect", sourceAt("http://"+address))
 	w.refuses("signed by unknown authority", "connect", sourceAt(address), "--source-cacert="+newAuthority(t).Bundle())
-	w.refuses("remote error: tls: certificate required", "connect", sourceAt(address), trusted)
+	// Older releases of Go say "bad certificate".
+	w.refuses("remote error: tls: ", "connect", sourceAt(address), trusted)
 	w.refuses("give --source-user", showing(good)...)
 	w.refuses("authentication failed", showing(good, "--source-user=root:wrong")...)
 	w.refuses("needs a user with the role root", showing(good, "--source-user=app:"+password("app"), "--standby")...)

@@ -250,7 +250,9 @@ func founding(m *members.Member) []string {
 }
 
 // The tool is built beside its server.
-func etcdutl(t *testing.T) string { return filepath.Join(filepath.Dir(etcd(t)), "etcdutl") }
+func etcdutl(t *testing.T) string {
+	return filepath.Join(filepath.Dir(binaryOf(t, "ETCDCTL")), "etcdutl")
+}
 
 // contents is a digest of every file below a directory, with its name.
 func contents(t *testing.T, dir string) string {

@@ -58,6 +58,10 @@ func TestAMoveChangesNoAnswer(t *testing.T) {
 		for range 400 {
 			request := h.next()
 			ours := asked(t, at, request)
+			// Orrery checks requests as etcd 3.7 does.
+			if etcdMinor() < 6 && strings.HasSuffix(ours, "invalid sort option") {
+				continue
+			}
 			answer, err := alone.ask(t.Context(), request)
 			if etcds := shown(request, answer, err); ours != etcds {
 				t.Fatalf("%s: %T %s\nours: %s\netcd: %s", where, request, prototext.Format(request), ours, etcds)

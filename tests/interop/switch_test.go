@@ -144,6 +144,33 @@ func TestNoRequestFailsInASwitch(t *testing.T) {
 	w.until("compared", func(r members.Report) bool { return r.Standby.ComparedRevision >= last })
 }
 
+// Clients keep their endpoints: etcd goes to another address, and the standby takes the old one.
+func TestAStandbyTakesOverTheSourcesAddress(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	w.standBy(sourceAt(old.Endpoints()...))
+	l := startLoad(t, old.Endpoints())
+	l.goesOn()
+	etcds, ours := old.Members[0], w.Members[0]
+	etcds.Kill()
+	ours.Kill()
+	etcds.Client, ours.Client = ours.Client, etcds.Client
+	for _, c := range []*cluster{old, w.cluster} {
+		c.Members[0].Set("--listen-client-urls", c.Members[0].URL())
+		c.Members[0].Set("--advertise-client-urls", c.Members[0].URL())
+	}
+	old.restart(0)
+	check(t, ours.Start())
+	w.Flags[0] = "--endpoints=" + ours.URL()
+	w.until("it notices", hasStatus("Offline"))
+	w.standBy(sourceAt(old.Endpoints()...))
+	l.goesOn()
+	w.order("cutover", "--quiet-for=1s")
+	etcds.Kill()
+	l.goesOn()
+	l.finish()
+}
+
 func TestCutoverNamesWhoWritesPastIt(t *testing.T) {
 	t.Parallel()
 	old, w := startEtcd(t), startWatcher(t, 1)

@@ -235,4 +235,28 @@ impl Connection {
         let token = answer.into_inner().token.parse();
         token.map(Some).map_err(|_| interrupted("the token is not valid text"))
     }
+
+    /// What makes the calls of a client those of the user, if there is one.
+    ///
+    /// # Errors
+    /// As [`Connection::token`].
+    pub async fn as_user(&self, channel: Channel) -> Result<AsUser, Failure> {
+        self.token(channel).await.map(AsUser)
+    }
+}
+
+/// Adds a token to each call, if there is one.
+#[derive(Clone, Default)]
+pub struct AsUser(Option<MetadataValue<Ascii>>);
+
+impl tonic::service::Interceptor for AsUser {
+    fn call(
+        &mut self,
+        mut request: tonic::Request<()>,
+    ) -> Result<tonic::Request<()>, tonic::Status> {
+        if let Some(token) = self.0.clone() {
+            request.metadata_mut().insert("token", token);
+        }
+        Ok(request)
+    }
 }

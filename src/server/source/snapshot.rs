@@ -8,12 +8,11 @@ use std::{
 };
 
 use futures::stream;
-use nix::sys::statvfs::fstatvfs;
 use sha2::{Digest, Sha256};
 use tonic::Streaming;
 
 use super::{Error, Link};
-use crate::storage::off_thread;
+use crate::storage::{check_room, off_thread};
 use base::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 /// How long the next chunk may take. An Orrery writes the whole file before the first.
@@ -21,9 +20,6 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Bytes that are written at once.
 const WRITTEN_BYTES: usize = 4 << 20;
-
-/// Room on the disk that the file leaves to the log and the state.
-const ROOM_BYTES: u64 = 256 << 20;
 
 /// The SHA-256 that follows the file.
 const DIGEST_BYTES: usize = 32;
@@ -68,10 +64,7 @@ impl Link {
 }
 
 fn append((mut file, mut digest): (File, Sha256), part: &[u8]) -> io::Result<(File, Sha256)> {
-    let disk = fstatvfs(&file)?;
-    if disk.blocks_available().saturating_mul(disk.fragment_size()) < ROOM_BYTES {
-        return Err(io::ErrorKind::StorageFull.into());
-    }
+    check_room(&file)?;
     digest.update(part);
     file.write_all(part)?;
     Ok((file, digest))

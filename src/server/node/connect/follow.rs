@@ -220,8 +220,8 @@ impl Revisions {
     }
 }
 
-/// Leaves the changes of keys with a prefix, and the newest revision in any case: reads wait for it.
-/// `last` is the revision that was left before.
+/// Leaves the changes of keys with a prefix, and the newest revision in any case: reads wait for
+/// it. `last` is the revision that was left before.
 fn narrow(revisions: &mut Vec<MirroredRevision>, prefix: &str, last: &mut i64) {
     let newest = revisions.last().map(|it| it.revision);
     revisions.retain_mut(|next| {

@@ -23,8 +23,8 @@ use base::proto::{
 };
 
 impl Duty {
-    /// Whether the source's users are those here. `None` where the names are the same, and it is an
-    /// etcd 3.4, which does not count changes for its clients.
+    /// Whether the source's users are those here. `None` where all but passwords is the same, and
+    /// it is an etcd 3.4, which does not count changes for its clients.
     pub(super) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>, Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
         match link.call(AuthStatusRequest {}).await {
@@ -35,13 +35,11 @@ impl Duty {
                 return Ok(Some(there == (here.enabled, here.revision.max(1))));
             }
         }
-        let users = view.users()?.into_iter().map(|user| text(&user.name));
-        let roles = view.roles()?.into_iter().map(|role| text(&role.name));
-        let here: (Vec<_>, Vec<_>) = (users.collect(), roles.collect());
-        let users = link.call(AuthUserListRequest {}).await?.users;
-        let there = (users, link.call(AuthRoleListRequest {}).await?.roles);
-        let has_any = !here.0.is_empty() || !here.1.is_empty();
-        Ok(if here == there && has_any { None } else { Some(here == there) })
+        let (users, roles) = (view.users()?, view.roles()?);
+        drop(view);
+        let has_any = !users.is_empty() || !roles.is_empty();
+        let has_same = has_same_rights(link, users, roles).await?;
+        Ok(if has_same && has_any { None } else { Some(has_same) })
     }
 
     pub(super) async fn pull_users(&self, link: &Link) -> Result<(), Trouble> {
@@ -88,6 +86,32 @@ impl Duty {
         self.progress.send_modify(|progress| progress.users_there = Some(here));
         Ok(())
     }
+}
+
+async fn has_same_rights(
+    link: &Link,
+    users: Vec<User>,
+    roles: Vec<Role>,
+) -> Result<bool, source::Error> {
+    let user_names: Vec<_> = users.iter().map(|user| text(&user.name)).collect();
+    let role_names: Vec<_> = roles.iter().map(|role| text(&role.name)).collect();
+    if link.call(AuthUserListRequest {}).await?.users != user_names
+        || link.call(AuthRoleListRequest {}).await?.roles != role_names
+    {
+        return Ok(false);
+    }
+    for (name, user) in user_names.into_iter().zip(users) {
+        if link.call(AuthUserGetRequest { name }).await?.roles != user.roles {
+            return Ok(false);
+        }
+    }
+    for (role, here) in role_names.into_iter().zip(roles) {
+        if role != ROOT && link.call(AuthRoleGetRequest { role }).await?.perm != here.key_permission
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 async fn push_all(link: &Link, users: Vec<User>, roles: Vec<Role>) -> Result<(), source::Error> {

@@ -79,45 +79,34 @@ questions!(
     Passed => Passed => PassedReply,
 );
 
-impl Question for ProposeOnce {
-    /// `None` from a release that does not know the question: nothing was proposed.
-    type Answer = Option<ProposeReply>;
+/// Those that a release may not know. Its answer is `None` then, and it has done nothing.
+macro_rules! newer_questions {
+    ($($question:ty => $variant:ident => $answer:ty),* $(,)?) => {$(
+        impl Question for $question {
+            type Answer = Option<$answer>;
 
-    fn into_request(self) -> request::Request {
-        request::Request::ProposeOnce(self)
-    }
+            fn into_request(self) -> request::Request {
+                request::Request::$variant(self)
+            }
 
-    fn answer(reply: reply::Reply) -> Option<Self::Answer> {
-        match reply {
-            reply::Reply::ProposeOnce(answer) => Some(Some(answer)),
-            _ => None,
+            fn answer(reply: reply::Reply) -> Option<Self::Answer> {
+                match reply {
+                    reply::Reply::$variant(answer) => Some(Some(answer)),
+                    _ => None,
+                }
+            }
+
+            fn unknown() -> Option<Self::Answer> {
+                Some(None)
+            }
         }
-    }
-
-    fn unknown() -> Option<Self::Answer> {
-        Some(None)
-    }
+    )*};
 }
 
-impl Question for Box<ClustersAsked> {
-    /// `None` from a release that connects no clusters.
-    type Answer = Option<ClustersAnswer>;
-
-    fn into_request(self) -> request::Request {
-        request::Request::Clusters(self)
-    }
-
-    fn answer(reply: reply::Reply) -> Option<Self::Answer> {
-        match reply {
-            reply::Reply::Clusters(answer) => Some(Some(answer)),
-            _ => None,
-        }
-    }
-
-    fn unknown() -> Option<Self::Answer> {
-        Some(None)
-    }
-}
+newer_questions!(
+    ProposeOnce => ProposeOnce => ProposeReply,
+    Box<ClustersAsked> => Clusters => ClustersAnswer,
+);
 
 /// Whether the member's release does not know the question.
 pub(crate) fn is_unknown(error: &PeerError) -> bool {

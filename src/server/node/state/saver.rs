@@ -8,7 +8,6 @@ use std::{
     time::Instant,
 };
 
-use nix::sys::statvfs::fstatvfs;
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -16,15 +15,12 @@ use crate::{
     cluster::Members,
     exchange,
     node::Error,
-    storage::{Storage, off_thread},
+    storage::{self, Storage, off_thread},
 };
 use base::{telemetry::METERS, types::Version};
 
 /// Files that exist at a time, each as large as the state: a request for one more waits.
 const SAVED_MAX: usize = 4;
-
-/// Room on the disk that a file leaves to the log and the state.
-const ROOM_BYTES: u64 = 256 << 20;
 
 /// Bytes that are written between two checks of the disk's free space.
 const ROOM_CHECK_BYTES: u64 = 16 << 20;
@@ -139,18 +135,8 @@ struct Guarded {
 
 impl Guarded {
     fn new(file: File) -> io::Result<Guarded> {
-        let guarded = Guarded { file, unchecked: 0 };
-        guarded.check()?;
-        Ok(guarded)
-    }
-
-    fn check(&self) -> io::Result<()> {
-        let disk = fstatvfs(&self.file)?;
-        let room = disk.blocks_available().saturating_mul(disk.fragment_size());
-        if room < ROOM_BYTES {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        Ok(())
+        storage::check_room(&file)?;
+        Ok(Guarded { file, unchecked: 0 })
     }
 }
 
@@ -160,7 +146,7 @@ impl Write for Guarded {
         self.unchecked += written as u64;
         if self.unchecked >= ROOM_CHECK_BYTES {
             self.unchecked = 0;
-            self.check()?;
+            storage::check_room(&self.file)?;
         }
         Ok(written)
     }

@@ -218,3 +218,30 @@ fn a_copy_that_is_discarded_leaves_the_store_as_it_was() {
     (0..4).for_each(|_| drop(standby.put("own", "", 0)));
     assert_eq!((standby.get("brief"), standby.get("gone").is_some()), (None, true));
 }
+
+#[test]
+fn the_standby_of_a_prefix_skips_revisions_and_takes_no_other_keys() {
+    let (mut source, mut standby) = (Machine::new(), Machine::new());
+    ["kind/a", "other"].into_iter().for_each(|key| drop(source.put(key, "", 0)));
+    let Operation::ConnectionSet(mut set) = connect("old") else { panic!() };
+    set.prefix = "kind/".to_owned();
+    standby.apply(Operation::ConnectionSet(set)).reply.unwrap();
+    standby.copy(&source, usize::MAX);
+    assert!(standby.shown().contains("kind/a") && !standby.shown().contains("other"));
+    let nothing = |revision, skipped| {
+        Mirrored::Revision(MirroredRevision { revision, skipped, ..MirroredRevision::default() })
+    };
+    assert_eq!(standby.mirror(nothing(9, 4)), refusal(Refused::OutOfTurn));
+    assert_eq!(standby.mirror(nothing(9, 5)), Ok(Reply::Done));
+    assert_eq!(standby.mirror(nothing(9, 5)), refusal(Refused::OutOfTurn));
+
+    standby.stage(Stage::Fenced, 0).unwrap();
+    assert_eq!(standby.stage(Stage::Moved, 10), refusal(Refused::Changed));
+    standby.stage(Stage::Moved, 8).unwrap();
+    assert_eq!(standby.put("other", "", 0).reply, refusal(Refused::Outside("kind/".into())));
+    assert_eq!(standby.put("kind/b", "", 0).revision.get(), 10);
+    standby.stage(Stage::FencedBack, 0).unwrap();
+    assert_eq!(standby.stage(Stage::Following, 9), refusal(Refused::Changed));
+    standby.stage(Stage::Following, 50).unwrap();
+    assert_eq!(standby.view().keys().revision().get(), 50);
+}

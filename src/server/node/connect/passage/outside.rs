@@ -1,5 +1,6 @@
 //! Where only a prefix is moved: requests about other keys go to the source as they are, and come
-//! back with its revisions. Leases name no key, so after a cutover each side keeps them for its own.
+//! back with its revisions. Leases name no key, so after a cutover each side keeps them for its
+//! own.
 
 use std::time::Duration;
 

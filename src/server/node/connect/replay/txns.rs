@@ -5,8 +5,8 @@
 //! once; and a key must be as the revision before has left it, so that it comes in its turn.
 //!
 //! One at a time, each would wait for the disks of a quorum. So those of several revisions are
-//! chained, each the `else` of the next. The chain makes whichever revision is due, and is sent once
-//! for each of them, in any order.
+//! chained, each the `else` of the next. The chain makes whichever revision is due, and is sent
+//! once for each of them, in any order.
 
 use std::collections::BTreeSet;
 
