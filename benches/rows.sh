@@ -12,6 +12,16 @@ row() {
     tests/keep-rows.sh "$table" <<<"$line"
 }
 
+# The rows that one of the programs in tests/kubernetes prints.
+rows_of() {
+    local figures what value relation target unit
+    # The lock is the one that benches and fault tests take.
+    figures=$(flock "${TMPDIR:-/tmp}/orrery-heavy.lock" tests/kubernetes/run.sh "$@") || missed=1
+    while IFS=$'\t' read -r what value relation target unit; do
+        [ -z "$what" ] || row "$what" "$value" "$relation" "$target" "$unit"
+    done <<<"$figures"
+}
+
 # Puts in a second and the processor time of one, against another build: two numbers.
 #
 #   compare_puts OTHER ROUNDS

@@ -23,6 +23,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "orrery/peer.proto",
             "orrery/region.proto",
             "orrery/standby.proto",
+            "orrery/throughput.proto",
         ],
         [PROTO],
     )?;
@@ -45,7 +46,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     );
     fs::write(generated.join("each_command.rs"), each_command)?;
 
-    tonic_prost_build::configure()
+    // People write these as JSON.
+    let as_json = "#[derive(serde::Serialize, serde::Deserialize)] \
+                   #[serde(default, deny_unknown_fields, rename_all = \"camelCase\")]";
+    ["Budgets", "Database", "Container", "Limit"]
+        .iter()
+        .fold(tonic_prost_build::configure(), |all, it| {
+            all.type_attribute(format!(".orrery.{it}"), as_json)
+        })
         .bytes(".")
         .codec_path("crate::proto::Codec")
         // An event goes to many watchers, so it is shared and encoded once.
@@ -55,6 +63,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Large and rare, among what is small and moved about all the time.
         .boxed(".orrery.Command.operation.connection_set")
         .boxed(".orrery.Command.operation.mirror")
+        .boxed(".orrery.Command.operation.budgets_set")
         .boxed(".orrery.peer.Request.request.clusters")
         // It holds secrets.
         .skip_debug([".orrery.Source"])

@@ -18,11 +18,6 @@ rows=("${@:3}")
 [ ${#rows[@]} -gt 0 ] || rows=(switch kills copy prefix)
 
 for name in "${rows[@]}"; do
-    # The lock is the one that benches and fault tests take.
-    figures=$(flock "${TMPDIR:-/tmp}/orrery-heavy.lock" \
-        tests/kubernetes/run.sh connect -server "$server" -etcd "$etcd" "$name") || missed=1
-    while IFS=$'\t' read -r what value relation target unit; do
-        [ -z "$what" ] || row "$what" "$value" "$relation" "$target" "$unit"
-    done <<<"$figures"
+    rows_of connect -server "$server" -etcd "$etcd" "$name"
 done
 exit "$missed"

@@ -11,6 +11,7 @@ pub mod log;
 pub mod network;
 pub mod region;
 pub mod telemetry;
+pub mod throughput;
 pub mod tls;
 
 pub mod characters;

@@ -51,7 +51,7 @@ pub mod command {
 include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
 /// By this path the messages of members refer to them.
-use command::{ClustersAnswer, ClustersAsked, MemberLog};
+use command::{ClustersAnswer, ClustersAsked, MemberLog, UsageAsked, UsageReply};
 
 /// What members ask of each other above Raft.
 #[expect(missing_docs, reason = "generated")]
@@ -79,5 +79,14 @@ pub mod connect {
         HotKey, KindOfKeys, Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers,
         Recognised, Source, SourceMember, Stage, StageSet, Standby, StandbyReport, clusters_asked,
         clusters_client, clusters_server, mirror,
+    };
+}
+
+/// Budgets of request units: their service and their command, which are in the same package, too.
+pub mod throughput {
+    pub use super::command::{
+        Budgets, BudgetsSet, Container, Database, Limit, MinuteOfUsage, TenantUsage,
+        ThroughputResponse, ThroughputShowRequest, UsageAsked, UsageReply, throughput_client,
+        throughput_server,
     };
 }

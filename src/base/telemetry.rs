@@ -28,7 +28,7 @@ pub use export::{Destination, ExportError, Exporter};
 pub use histogram::Histogram;
 use line::LineFormat;
 pub use line::now;
-pub use meters::{METERS, Meters, Peer as PeerMeter, Watched};
+pub use meters::{METERS, Meters, Peer as PeerMeter, TenantMeters, Watched};
 pub use sinks::OpenError;
 use sinks::{Shared, Sinks};
 

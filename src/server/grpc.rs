@@ -17,6 +17,7 @@ mod kv;
 mod lease;
 mod lock;
 mod maintenance;
+mod metered;
 mod method;
 mod metrics;
 mod queue;
@@ -25,6 +26,7 @@ mod require_leader;
 mod saved;
 mod stats;
 mod status;
+mod throughput;
 mod trace;
 mod validate;
 pub mod version;
@@ -49,6 +51,7 @@ use self::{
     lease::Lease,
     lock::Lock,
     maintenance::Maintenance,
+    metered::Metered,
     metrics::Proposals,
     require_leader::Leadership,
 };
@@ -122,13 +125,7 @@ pub fn ways(
         credentials: node.credentials.clone(),
         header: header.clone(),
     };
-    let lease = Lease {
-        proposals,
-        passage: node.passage.clone(),
-        reader: node.reader.clone(),
-        credentials: node.credentials.clone(),
-        header: header.clone(),
-    };
+    let lease = Lease::new(node, proposals, header.clone());
     let within = Kv { levels: Levels::always_strong(node), ..kv.clone() };
     let services = Services::new(within, lease.clone(), node.watch.clone(), last.clone());
     let lock = Lock { services: services.clone() };
@@ -140,7 +137,9 @@ pub fn ways(
     let watching = watch::service(node, (&header, &kv.levels));
     let maintenance = Maintenance::new(node, kv.proposals.clone(), header.clone());
     let largest = node.settings.message_bytes_max();
-    let kv = Arc::new(stats::Told { kv, settings: node.settings });
+    let kv = stats::Told { kv, settings: node.settings };
+    let kv =
+        Arc::new(Metered { kv, throughput: node.throughput.clone(), stopping: stopping.clone() });
     let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(largest))
         .add_service(watching)
         .add_service(LeaseServer::new(lease).max_decoding_message_size(largest))
@@ -149,6 +148,7 @@ pub fn ways(
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(largest))
         .add_service(regions::service(node, &header, largest))
         .add_service(clusters::service(node, &header))
+        .add_service(throughput::service(node, &header))
         .add_service(LockServer::new(lock).max_decoding_message_size(largest))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);

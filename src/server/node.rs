@@ -11,6 +11,7 @@ pub(crate) mod requests;
 pub mod space;
 mod start_up;
 mod state;
+mod throughput;
 pub mod upkeep;
 
 pub use connect::{Clusters, Passage};
@@ -35,6 +36,7 @@ pub use requests::status::{Serves, Status, StatusHandle};
 pub use space::Space;
 pub use start_up::start::Running;
 pub use state::saver::{Chunk, Saved, Saver};
+pub use throughput::{Charge, Lane, Method, Payer, Priced, Throughput};
 pub use upkeep::whereabouts::Advertised;
 
 pub use crate::cluster::{Labels, Role};
@@ -89,5 +91,6 @@ pub struct Node {
     /// The way of what clients change, and of their leases.
     pub passage: Passage,
     pub clusters: Clusters,
+    pub throughput: Throughput,
     pub formats: FormatKeeper,
 }

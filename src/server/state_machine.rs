@@ -4,6 +4,7 @@ pub(crate) mod account;
 mod alarms;
 mod apply;
 mod auth;
+pub(crate) mod budgets;
 mod command;
 mod connections;
 mod in_force;
@@ -100,6 +101,7 @@ pub enum Reply {
     Compact(Compacted),
     /// A snapshot of the source is in force, with its revision and its floor.
     Copied,
+    BudgetsSet,
     LeaseGrant(LeaseGrantResponse),
     Alarm(AlarmResponse),
     /// The list after the change, and the member that it was about.
@@ -137,6 +139,8 @@ pub enum Rejection {
     Auth(rights::Rejection),
     Region(region::Rejection),
     Connection(connection::Rejection),
+    /// They are no longer those that were to be changed.
+    BudgetsChanged,
     /// The command itself is invalid; the checks at the edge let none through.
     Malformed(&'static str),
 }

@@ -11,6 +11,7 @@ mod kubectl;
 mod output;
 mod region;
 mod sla;
+mod throughput;
 mod up;
 mod verify;
 mod wan;
@@ -25,6 +26,7 @@ pub fn named(word: &str) -> Option<Tool> {
     Some(match word {
         "certs" => certs::run,
         "cluster" => cluster::run,
+        "throughput" => throughput::run,
         "region" => region::run,
         "chaos" => chaos::run,
         "sla" => sla::run,

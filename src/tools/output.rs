@@ -4,6 +4,7 @@ mod connect;
 mod container;
 mod instance;
 mod process;
+mod reach;
 
 use std::{
     ffi::OsString,
@@ -21,6 +22,7 @@ pub(crate) use connect::{Endpoint, STRONG_CLIENT};
 pub(crate) use container::{Container, engine, said};
 pub(crate) use instance::{Instance, kill, stop};
 pub(crate) use process::Process;
+pub(crate) use reach::reach;
 
 use super::up::{
     change::Change,

@@ -9,7 +9,7 @@ mod tests;
 
 use std::{
     ffi::OsString,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::ExitCode,
     time::{Duration, Instant},
 };
@@ -17,14 +17,13 @@ use std::{
 use clap::{Parser, Subcommand, ValueEnum};
 use tonic::{Code, Status, transport::Channel};
 
-use super::output::{self, Output, State};
+use super::output;
 use base::{
     proto::region::{
         Account, Failback, Force as Forced, Location, RegionsConfigureRequest,
         RegionsFailoverRequest, RegionsOfflineRequest, RegionsOnlineRequest,
         RegionsSetPrioritiesRequest, RegionsShowRequest, regions_client::RegionsClient,
     },
-    tls::Pair,
     tool::{
         Parsed,
         client::{AsUser, Connection, duration, interrupted},
@@ -170,14 +169,7 @@ impl Arguments {
     /// What is to be printed.
     fn run(mut self) -> Result<String, Failure> {
         let format = Format::parse(&self.write_out)?;
-        let is_meant = self.output.is_some() || !self.connection.names_a_cluster();
-        if is_meant && let Some((output, state)) = made(self.output.as_deref()).map_err(failed)? {
-            let urls: Vec<String> =
-                state.serving().into_iter().map(|at| state.client_url(at)).collect();
-            let client =
-                Pair { cert: output.path("etcdclient.crt"), key: output.path("etcdclient.key") };
-            self.connection.go_to(&urls, &output.path("ca.crt"), &client);
-        }
+        output::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
         let connection = &self.connection;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
@@ -196,21 +188,6 @@ impl Arguments {
             asked.answer(RegionsClient::with_interceptor(channel, user), format).await
         }))
     }
-}
-
-/// A cluster that `orrery up` made. If no directory is given, only one that runs.
-fn made(dir: Option<&Path>) -> anyhow::Result<Option<(Output, State)>> {
-    let Some(dir) = dir else { return Ok(running(Path::new(output::DIRECTORY))) };
-    let output = Output::new(dir)?;
-    let state = output.made()?;
-    Ok(Some((output, state)))
-}
-
-fn running(dir: &Path) -> Option<(Output, State)> {
-    let output = Output::new(dir).ok()?;
-    let state = output.state().ok()??;
-    let runs = output.all_running(state.processes()).is_ok_and(|running| !running.is_empty());
-    runs.then_some((output, state))
 }
 
 /// What is asked of a member.

@@ -31,6 +31,7 @@ use super::{
     chaos, down,
     output::{self, Output, State},
 };
+use crate::throughput::{self, Change};
 use base::tool::{
     Parsed, parse,
     table::{Column, table},
@@ -67,6 +68,10 @@ pub(super) struct Arguments {
     /// A description of a cluster, as aks-engine takes it (JSON).
     #[arg(long, short = 'm', value_name = "FILE")]
     api_model: Option<PathBuf>,
+
+    /// Request units a second for all clients together; see `orrery throughput`.
+    #[arg(long, value_name = "RATE")]
+    throughput: Option<u32>,
 
     /// The cluster's name.
     #[arg(long, value_name = "NAME")]
@@ -140,6 +145,20 @@ impl Arguments {
         flags.into_iter().filter(|(_, given)| given.is_some()).map(|(flag, _)| flag)
     }
 
+    /// Those of the file, then that of the flag. They are set once the cluster runs.
+    fn budgets(&self) -> anyhow::Result<Vec<Change>> {
+        let model = self.api_model.as_deref().map(plan::read).transpose()?;
+        let of_file = model.as_ref().and_then(Model::throughput).cloned();
+        let given = [
+            ("databaseAccount.throughput", of_file),
+            ("--throughput", self.throughput.map(Into::into)),
+        ];
+        let read = |(at, json): (&str, Option<serde_json::Value>)| {
+            Some(Change::of_json(&json?).map_err(|why| anyhow!("{at}: {why}")))
+        };
+        given.into_iter().filter_map(read).collect()
+    }
+
     /// Whether no flag describes the cluster, so that any will do.
     fn describe_nothing(&self) -> bool {
         let texts = [&self.location, &self.dns_prefix, &self.witness];
@@ -160,6 +179,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     };
     let log = Log::start();
     let output = Output::new(&arguments.output).context("up")?;
+    let budgets = arguments.budgets().context("up")?;
     let plane = kubernetes::prepare(&arguments, &output, &log).context("up")?;
     let state = up(&arguments, &output, &log).context("up")?;
     let state = match plane {
@@ -167,6 +187,9 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         None => state,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    for change in &budgets {
+        runtime.block_on(throughput::apply_in(output.dir(), change)).context("up: throughput")?;
+    }
     let state = runtime.block_on(founding::as_it_leads(&output, state));
     Ok(base::tool::print(&next_steps(&arguments.output, &state)))
 }

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// Tool gives orders about connected clusters to an Orrery, with `orrery cluster`.
+// Tool gives orders to an Orrery, with its own commands.
 type Tool struct {
 	Binary string
 	// Flags say how the Orrery is reached.
@@ -38,9 +38,11 @@ type Report struct {
 	}
 }
 
-// Run returns what the tool prints; the error is what it says if it fails.
-func (t Tool) Run(arguments ...string) (string, error) {
-	all := append(append([]string{"cluster"}, arguments...), t.Flags...)
+// Run returns what `orrery cluster` prints; the error is what it says if it fails.
+func (t Tool) Run(arguments ...string) (string, error) { return t.run("cluster", arguments) }
+
+func (t Tool) run(tool string, arguments []string) (string, error) {
+	all := append(append([]string{tool}, arguments...), t.Flags...)
 	output, err := exec.Command(t.Binary, all...).Output()
 	if exit := (*exec.ExitError)(nil); errors.As(err, &exit) {
 		err = errors.New(strings.TrimSpace(string(exit.Stderr)))

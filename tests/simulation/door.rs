@@ -4,14 +4,17 @@
 use std::sync::{Arc, Mutex};
 
 use base::{
-    proto::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchCreateRequest,
-        WatchRequest, WatchResponse, watch_request::RequestUnion,
+    proto::{
+        etcdserverpb::{
+            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+            PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+            WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+        },
+        throughput::{Budgets, BudgetsSet},
     },
     types::{LeaseId, MemberId, Revision},
 };
-use server::node::{self, Caller, Freshness, Node, Serves};
+use server::node::{self, Caller, Freshness, Method, Node, Serves, Who};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +36,8 @@ pub(crate) enum Request {
     Summary(i64),
     /// After the loss of a majority, which is accepted.
     Recover,
+    /// Where there are none yet.
+    SetBudgets(Budgets),
 }
 
 #[derive(Debug)]
@@ -163,8 +168,22 @@ async fn handle(
     request: Request,
     closed: CancellationToken,
 ) -> Result<Reply, node::Error> {
-    let caller = Caller::default();
+    let (caller, asker) = (Caller::default(), (&Who::default(), 0));
+    // Each costs what it is taken to cost in advance.
+    drop(match &request {
+        Request::Put(put) => node.throughput.admit(asker, Method::Put, put).await?,
+        Request::Delete(delete) => {
+            node.throughput.admit(asker, Method::DeleteRange, delete).await?
+        }
+        Request::Txn(txn) => node.throughput.admit(asker, Method::Txn, txn).await?,
+        Request::Range(range, _) => node.throughput.admit(asker, Method::Range, range).await?,
+        _ => None,
+    });
     Ok(match request {
+        Request::SetBudgets(budgets) => {
+            node.throughput.set(BudgetsSet { budgets: Some(budgets), version: 0 }).await?;
+            Reply::Done
+        }
         Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),
         Request::Delete(delete) => Reply::Delete(node.proposer.propose(&caller, delete).await?),
         Request::Txn(txn) => Reply::Txn(node.proposer.propose(&caller, txn).await?),

@@ -1,5 +1,7 @@
 //! A run: machines, network, clients and faults, one millisecond after the other, from one seed.
 
+#[path = "budgets.rs"]
+mod budgets;
 #[path = "strikes.rs"]
 mod strikes;
 #[path = "upgrades.rs"]
@@ -66,11 +68,20 @@ impl fmt::Debug for Finding {
 /// # Errors
 /// Something is wrong.
 pub(crate) fn run(seed: u64, roles: Roles, broken: Broken) -> Result<Report, Finding> {
+    run_prepared(seed, (roles, broken), World::plan_upgrades)
+}
+
+/// `prepare` decides what the members run, and may add clients.
+fn run_prepared(
+    seed: u64,
+    (roles, broken): (Roles, Broken),
+    prepare: fn(&mut World),
+) -> Result<Report, Finding> {
     panics::watch();
     let history = History::default();
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut world = World::new(seed, roles, broken, history.clone());
-        let outcome = world.run();
+        let outcome = world.run(prepare);
         outcome.map(|()| world.coverage())
     }));
     let trace = std::mem::take(&mut history.book().trace);
@@ -188,12 +199,12 @@ impl World {
         }
     }
 
-    fn run(&mut self) -> Result<(), String> {
+    fn run(&mut self, prepare: fn(&mut World)) -> Result<(), String> {
         if self.random.random_bool(0.5) {
             // The members agree on the longest that any of them has.
             self.heartbeats = &[25, 40, 60];
         }
-        self.plan_upgrades();
+        prepare(self);
         let (heartbeats, programs) = (self.heartbeats, self.programs);
         self.note(format!(
             "{:?}, latency up to {} ms, heartbeats every {heartbeats:?} ms, {programs:?}",

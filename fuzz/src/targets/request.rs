@@ -54,6 +54,7 @@ use base::{
             RegionsOfflineRequest, RegionsOnlineRequest, RegionsSetPrioritiesRequest,
             RegionsShowRequest,
         },
+        throughput::{BudgetsSet, ThroughputShowRequest},
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},
     },
@@ -192,6 +193,8 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
             call.plain::<LeaderRequest>().await
         }
+        "/orrery.Throughput/Show" => call.plain::<ThroughputShowRequest>().await,
+        "/orrery.Throughput/Set" => call.plain::<BudgetsSet>().await,
         path if path.starts_with("/orrery.Clusters/") => serve_clusters(path, call).await,
         // A library's; it has a message of one string.
         path if path.starts_with("/grpc.health.v1.Health/") => call.plain::<StatusRequest>().await,

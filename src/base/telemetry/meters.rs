@@ -8,6 +8,7 @@ mod connected;
 mod operations;
 mod peers;
 mod reads;
+mod throughput;
 mod timing;
 
 use std::{sync::LazyLock, time::Duration};
@@ -17,14 +18,15 @@ use prometheus_client::{
     registry::Registry,
 };
 
-pub use self::peers::Peer;
 use self::{
     connected::Connected,
     operations::Operations,
     peers::{Peers, Snapshots},
     reads::Reads,
+    throughput::Throughput,
     timing::Timing,
 };
+pub use self::{peers::Peer, throughput::TenantMeters};
 use super::Histogram;
 
 /// The counters of this process.
@@ -46,6 +48,7 @@ pub struct Meters {
     pub snapshots: Snapshots,
     pub timing: Timing,
     pub connected: Connected,
+    pub throughput: Throughput,
 }
 
 impl Meters {
@@ -63,6 +66,7 @@ impl Meters {
             snapshots,
             timing,
             connected,
+            throughput,
         } = self;
         disk.register(registry);
         keys.register(registry);
@@ -76,6 +80,7 @@ impl Meters {
         snapshots.register(registry);
         timing.register(registry);
         connected.register(registry);
+        throughput.register(registry);
     }
 }
 

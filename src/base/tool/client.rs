@@ -112,6 +112,22 @@ pub fn of_status(status: tonic::Status) -> Failure {
 }
 
 impl Connection {
+    /// One that no flag or variable has a say in.
+    pub fn plain() -> Connection {
+        let (cacert, cert, key, user, password) = Default::default();
+        let dial_timeout = Duration::from_secs(5);
+        Connection {
+            endpoints: None,
+            cacert,
+            cert,
+            key,
+            user,
+            password,
+            dial_timeout,
+            command_timeout: None,
+        }
+    }
+
     pub fn endpoints(&self) -> Vec<&str> {
         let endpoints = self.endpoints.as_deref().unwrap_or(ENDPOINT);
         endpoints.split(',').filter(|endpoint| !endpoint.is_empty()).collect()

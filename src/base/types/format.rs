@@ -22,6 +22,9 @@ impl Format {
     /// That of a standby for the keys with a prefix.
     pub const PREFIXES: Format = Format(4);
 
+    /// That of budgets of request units.
+    pub const BUDGETS: Format = Format(5);
+
     /// What this release knows.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

@@ -24,6 +24,9 @@ Usage:
   orrery cluster connect | list | show | cutover | rollback | delete
     Watch over a running etcd, keep a standby of it, move it here while it runs, and back.
 
+  orrery throughput show | set | calibrate
+    Give tenants budgets of request units, and see what they use.
+
   orrery region list | configure | failover | set-priorities | offline | online | add | remove
     Choose the region of the leader, and what happens when that region is lost.
 

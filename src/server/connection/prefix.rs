@@ -6,7 +6,10 @@ use super::Rejection;
 use base::{
     proto::{
         command::command::Operation,
-        etcdserverpb::{RangeRequest, TxnRequest, WatchCreateRequest, request_op::Request},
+        etcdserverpb::{
+            CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+            WatchCreateRequest, request_op::Request,
+        },
     },
     types::KeyRange,
 };
@@ -72,16 +75,26 @@ pub fn bounds(prefix: &str) -> (Bytes, Bytes) {
     (Bytes::copy_from_slice(prefix.as_bytes()), end.into())
 }
 
-impl NamesKeys for RangeRequest {
+macro_rules! name_one_range {
+    ($($request:ty),*) => {$(
+        impl NamesKeys for $request {
+            fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
+                visit(&self.key, &self.range_end);
+            }
+        }
+    )*};
+}
+
+name_one_range!(RangeRequest, DeleteRangeRequest, WatchCreateRequest);
+
+impl NamesKeys for PutRequest {
     fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
-        visit(&self.key, &self.range_end);
+        visit(&self.key, &Bytes::new());
     }
 }
 
-impl NamesKeys for WatchCreateRequest {
-    fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
-        visit(&self.key, &self.range_end);
-    }
+impl NamesKeys for CompactionRequest {
+    fn each_range(&self, _: &mut dyn FnMut(&Bytes, &Bytes)) {}
 }
 
 impl NamesKeys for TxnRequest {
@@ -90,8 +103,8 @@ impl NamesKeys for TxnRequest {
         for operation in self.success.iter().chain(&self.failure) {
             match &operation.request {
                 Some(Request::RequestRange(range)) => range.each_range(visit),
-                Some(Request::RequestPut(put)) => visit(&put.key, &Bytes::new()),
-                Some(Request::RequestDeleteRange(delete)) => visit(&delete.key, &delete.range_end),
+                Some(Request::RequestPut(put)) => put.each_range(visit),
+                Some(Request::RequestDeleteRange(delete)) => delete.each_range(visit),
                 Some(Request::RequestTxn(nested)) => nested.each_range(visit),
                 None => {}
             }
@@ -102,8 +115,8 @@ impl NamesKeys for TxnRequest {
 impl NamesKeys for Operation {
     fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes)) {
         match self {
-            Operation::Put(put) => visit(&put.key, &Bytes::new()),
-            Operation::DeleteRange(delete) => visit(&delete.key, &delete.range_end),
+            Operation::Put(put) => put.each_range(visit),
+            Operation::DeleteRange(delete) => delete.each_range(visit),
             Operation::Txn(txn) => txn.each_range(visit),
             _ => {}
         }
@@ -113,7 +126,7 @@ impl NamesKeys for Operation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::proto::etcdserverpb::{Compare, PutRequest, RequestOp};
+    use base::proto::etcdserverpb::{Compare, RequestOp};
 
     #[track_caller]
     fn check(key: &'static str, range_end: &'static str, expected: Option<Side>) {

@@ -42,7 +42,7 @@ use base::{
 };
 
 pub(crate) use chunks::Messages;
-pub(crate) use read_only::is_read_only;
+pub(crate) use read_only::{is_read_only, is_serializable};
 
 #[derive(Clone)]
 pub(crate) struct Kv {

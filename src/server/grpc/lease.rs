@@ -6,8 +6,10 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::{
     auth::Access,
-    grpc::{header::Header, metrics::Proposals, validate, who},
-    node::{Credentials, Error, Freshness, Passage, Reader, Who, space::cost},
+    grpc::{header::Header, metered, metrics::Proposals, validate, who},
+    node::{
+        Credentials, Error, Freshness, Method, Node, Passage, Reader, Throughput, Who, space::cost,
+    },
     state_machine::Judge,
 };
 use base::{
@@ -17,6 +19,7 @@ use base::{
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server,
     },
     telemetry::METERS,
+    throughput::price,
     types::LeaseId,
 };
 
@@ -26,11 +29,12 @@ const RENEWALS_IN_FLIGHT: usize = 16;
 
 #[derive(Clone)]
 pub(crate) struct Lease {
-    pub(crate) proposals: Proposals,
-    pub(crate) passage: Passage,
-    pub(crate) reader: Reader,
-    pub(crate) credentials: Credentials,
-    pub(crate) header: Header,
+    proposals: Proposals,
+    passage: Passage,
+    reader: Reader,
+    credentials: Credentials,
+    throughput: Throughput,
+    header: Header,
 }
 
 #[async_trait]
@@ -46,7 +50,7 @@ impl lease_server::Lease for Lease {
         let caller = self.credentials.caller(&who).await?;
         let mut response = self.proposals.propose(&caller, grant).await?;
         self.header.fill(&mut response.header);
-        Ok(Response::new(response))
+        Ok(self.answer(&who, response).await)
     }
 
     async fn lease_revoke(
@@ -57,7 +61,7 @@ impl lease_server::Lease for Lease {
         validate::lease_revoke(&revoke)?;
         let caller = self.credentials.caller(&who).await?;
         let revision = self.proposals.propose(&caller, revoke).await?;
-        Ok(Response::new(LeaseRevokeResponse { header: self.header.at(revision) }))
+        Ok(self.answer(&who, LeaseRevokeResponse { header: self.header.at(revision) }).await)
     }
 
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
@@ -94,7 +98,7 @@ impl lease_server::Lease for Lease {
             None => (None, Vec::new()),
         };
         let header = self.header.now().await?;
-        Ok(Response::new(match left {
+        let response = match left {
             Some(left) => LeaseTimeToLiveResponse {
                 header,
                 id,
@@ -103,7 +107,8 @@ impl lease_server::Lease for Lease {
                 keys,
             },
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
-        }))
+        };
+        Ok(self.answer(&who, response).await)
     }
 
     async fn lease_leases(
@@ -119,11 +124,27 @@ impl lease_server::Lease for Lease {
         self.credentials.check(&who, &view, may).await?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.get() }).collect();
         let header = self.header.now().await?;
-        Ok(Response::new(LeaseLeasesResponse { header, leases }))
+        Ok(self.answer(&who, LeaseLeasesResponse { header, leases }).await)
     }
 }
 
 impl Lease {
+    pub(crate) fn new(node: &Node, proposals: Proposals, header: Header) -> Lease {
+        let (passage, reader) = (node.passage.clone(), node.reader.clone());
+        let (credentials, throughput) = (node.credentials.clone(), node.throughput.clone());
+        Lease { proposals, passage, reader, credentials, throughput, header }
+    }
+
+    /// Nothing about leases waits for a budget; it is only counted.
+    async fn answer<A>(&self, who: &Who, message: A) -> Response<A> {
+        let mut answer = Response::new(message);
+        if self.throughput.is_on() {
+            let charge = Box::pin(self.throughput.payer(who)).await.charge(Method::Lease, None);
+            metered::pay(charge, price::ONE, answer.metadata_mut());
+        }
+        answer
+    }
+
     /// Keys attached to a lease, if the caller may read all of them.
     async fn keys(&self, who: &Who, id: LeaseId) -> Result<Vec<Bytes>, Error> {
         let view = self.reader.view(Freshness::Linearizable).await?;
@@ -159,6 +180,7 @@ impl Lease {
             Some(id) => self.passage.keep_alive(id).await?,
             None => None,
         };
-        Ok(LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) })
+        let response = LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) };
+        Ok(self.answer(who, response).await.into_inner())
     }
 }

@@ -98,6 +98,7 @@ const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 const REGIONS: &str = "orrery.Regions";
 const CLUSTERS: &str = "orrery.Clusters";
+const THROUGHPUT: &str = "orrery.Throughput";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 pub(crate) const ALL: &[Method] = &[
@@ -168,6 +169,8 @@ pub(crate) const ALL: &[Method] = &[
     method(CLUSTERS, "Cutover", Kind::Unary, CURRENT_ROOT),
     method(CLUSTERS, "Rollback", Kind::Unary, CURRENT_ROOT),
     method(CLUSTERS, "Delete", Kind::Unary, CURRENT_ROOT),
+    method(THROUGHPUT, "Show", Kind::Unary, CURRENT_ROOT),
+    method(THROUGHPUT, "Set", Kind::Unary, CURRENT_ROOT),
     Method { learner: Learner::Serves, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },
     Method {
         learner: Learner::Serves,
@@ -211,7 +214,7 @@ mod tests {
         assert_eq!(of(ROOT), by_itself);
         let by_quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let of_clusters = ["Add", "List", "Cutover", "Rollback", "Delete"];
-        assert_eq!(of(CURRENT_ROOT), [by_quorum, of_clusters].concat());
+        assert_eq!(of(CURRENT_ROOT), [&by_quorum[..], &of_clusters, &["Show", "Set"]].concat());
         let of_keys = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
         let of_leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
         let of_auth = [

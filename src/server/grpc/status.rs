@@ -79,6 +79,9 @@ impl From<node::Error> for Status {
                 return Status::new(Code::FailedPrecondition, why.to_string());
             }
             Error::Refused(why) => return Status::new(Code::FailedPrecondition, why),
+            Error::OverLimit { .. } => {
+                return Status::resource_exhausted(format!("etcdserver: {error}"));
+            }
             Error::Source(error) => return made(connect::of_source(error)),
         };
         Status::new(code, text)
@@ -132,6 +135,9 @@ fn of_rejection(rejection: &Rejection) -> Status {
         Rejection::Auth(rejection) => auth::of_rejection(*rejection),
         Rejection::Region(rejection) => {
             return Status::new(region::code(rejection), rejection.to_string());
+        }
+        Rejection::BudgetsChanged => {
+            (Code::Aborted, "etcdserver: the budgets have changed meanwhile")
         }
         Rejection::Connection(rejection) => return made(connect::of_rejection(rejection)),
         Rejection::Malformed(what) => {

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{
-    Stream, StreamExt,
+    Stream, StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
@@ -27,8 +27,8 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use self::sides::Sides;
 use crate::{
     connection::Side,
-    grpc::{consistency::Levels, header::Header, status, who},
-    node::{self, Credentials, Node, Passage, Reader, WatchHub, WatchSession, Who},
+    grpc::{consistency::Levels, header::Header, metered, status, who},
+    node::{self, Credentials, Node, Passage, Reader, Throughput, WatchHub, WatchSession, Who},
 };
 use base::{
     proto::etcdserverpb::{
@@ -52,6 +52,7 @@ pub(crate) struct Watch {
     hub: WatchHub,
     reader: Reader,
     passage: Passage,
+    throughput: Throughput,
     header: Header,
     levels: Levels,
     credentials: Credentials,
@@ -68,6 +69,7 @@ pub(crate) fn service(node: &Node, (header, levels): (&Header, &Levels)) -> Watc
         hub: node.watch.clone(),
         reader: node.reader.clone(),
         passage: node.passage.clone(),
+        throughput: node.throughput.clone(),
         header: header.clone(),
         levels: levels.clone(),
         credentials: node.credentials.clone(),
@@ -96,6 +98,7 @@ impl watch_server::Watch for Watch {
         let fill = move |response: &mut Option<ResponseHeader>| header.fill(response);
         let (credentials, who) = (self.credentials.clone(), who::of(&request));
         let (passage, sides) = (self.passage.clone(), Sides::of(&self.passage));
+        let payer = self.throughput.payer(&who).await;
         let has_sides = sides.is_some();
         let judge = async move |create: &WatchCreateRequest| {
             judge(&credentials, &who, create).await?;
@@ -103,7 +106,8 @@ impl watch_server::Watch for Watch {
             if has_sides { Ok(()) } else { Ok(passage.check_here(create)?) }
         };
         let responses = responses((session, sides), request.into_inner(), interval, fill, judge);
-        Ok(Response::new(responses.boxed()))
+        let count = move |it: &WatchResponse| metered::count_events(&payer, it);
+        Ok(Response::new(responses.inspect_ok(count).boxed()))
     }
 }
 

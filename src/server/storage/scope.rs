@@ -16,8 +16,8 @@ pub enum Scope {
 }
 
 /// The rows of [`Table::Meta`] that concern clients' data.
-const OF_CLIENTS: [MetaKey; 4] =
-    [MetaKey::Head, MetaKey::Compaction, MetaKey::Auth, MetaKey::Standby];
+const OF_CLIENTS: [MetaKey; 5] =
+    [MetaKey::Head, MetaKey::Compaction, MetaKey::Auth, MetaKey::Standby, MetaKey::Budgets];
 
 impl Scope {
     /// Whether the row with this key in RocksDB belongs to the scope.

@@ -111,6 +111,8 @@ pub enum MetaKey {
     FormerClusters = 16,
     /// An `orrery.Standby`, once this cluster has been one.
     Standby = 17,
+    /// An `orrery.BudgetsSet`, once there have been budgets.
+    Budgets = 18,
 }
 
 impl MetaKey {

@@ -8,6 +8,7 @@ use crate::wan::matrix::location_name;
 /// Words of an account that are ours, not ARM's.
 const READ_ONLY_LOCATIONS: &str = "readOnlyLocations";
 const WITNESS_LOCATION: &str = "witnessLocation";
+const THROUGHPUT: &str = "throughput";
 
 /// Fields that would make another cluster if overlooked: each name with its place.
 const PLACES: &[(&str, &str)] = &[
@@ -94,6 +95,11 @@ impl Model {
         Ok(Model { dns_prefix, location, api_servers, account, warnings, document })
     }
 
+    /// Budgets, as `orrery throughput` reads them.
+    pub(super) fn throughput(&self) -> Option<&Value> {
+        self.document["properties"]["databaseAccount"].get(THROUGHPUT)
+    }
+
     /// The model of a cluster that no file describes.
     pub(super) fn empty() -> Model {
         let document = json!({
@@ -120,6 +126,9 @@ impl Model {
         document["properties"]["masterProfile"]["dnsPrefix"] = dns_prefix.into();
         document["properties"]["masterProfile"]["count"] = api_servers.into();
         document["properties"]["databaseAccount"] = json!(account);
+        if let Some(throughput) = self.throughput() {
+            document["properties"]["databaseAccount"][THROUGHPUT] = throughput.clone();
+        }
         document
     }
 }
@@ -223,6 +232,7 @@ impl Reader {
             "enableAutomaticFailover",
             READ_ONLY_LOCATIONS,
             WITNESS_LOCATION,
+            THROUGHPUT,
         ];
         self.rest(block, at, &known);
         let list = required(block, at, "locations")?;

@@ -1,5 +1,5 @@
-// Connect moves a real control plane from etcd to Orrery and back, and prints what its clients have noticed:
-// one line for each figure, with tabs between what it is, its value, a comparison, the target and the unit.
+// Connect moves a real control plane from etcd to Orrery and back, and prints what its clients have noticed, as rows
+// of a table of targets.
 package main
 
 import (
@@ -9,9 +9,9 @@ import (
 	"log"
 	"os/signal"
 	"syscall"
-	"time"
 
 	"orrery.invalid/tests/kubernetes/plane"
+	"orrery.invalid/tests/members"
 )
 
 // options are the programs, and how much there is of everything.
@@ -73,9 +73,4 @@ func inNewSides(ctx context.Context, o options, name string, measure func(contex
 	return measure(ctx, s)
 }
 
-func row(what string, value any, comparison string, target any, unit string) {
-	if took, isTime := value.(time.Duration); isTime {
-		value = fmt.Sprintf("%.2f", took.Seconds())
-	}
-	fmt.Printf("%s\t%v\t%s\t%v\t%s\n", what, value, comparison, target, unit)
-}
+var row = members.PrintRow

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -38,11 +37,10 @@ func (s *sides) start() (err error) {
 	if s.client, err = s.authority.Issue("kube-apiserver-etcd-client"); err != nil {
 		return err
 	}
-	// Without it, etcd's gRPC costs several times as much with TLS.
-	if s.old, err = s.cluster(s.etcd, "etcd", "--listen-client-http-urls=https://127.0.0.1:0"); err != nil {
+	if s.old, err = s.authority.StartCluster(s.etcd, filepath.Join(s.home, "etcd"), s.client); err != nil {
 		return err
 	}
-	if s.ours, err = s.cluster(s.server, "orrery"); err != nil {
+	if s.ours, err = s.authority.StartCluster(s.server, filepath.Join(s.home, "orrery"), s.client); err != nil {
 		return err
 	}
 	s.tool = members.Tool{Binary: s.server, Flags: []string{
@@ -50,23 +48,6 @@ func (s *sides) start() (err error) {
 		"--cacert=" + s.authority.Bundle(), "--cert=" + s.client.Certificate, "--key=" + s.client.Key,
 	}}
 	return nil
-}
-
-func (s *sides) cluster(binary, name string, flags ...string) (*members.Cluster, error) {
-	home := filepath.Join(s.home, name)
-	served, err := s.authority.Issue(name)
-	if err = errors.Join(err, os.MkdirAll(home, 0o755)); err != nil {
-		return nil, err
-	}
-	c, err := members.Prepare(binary, home, "https", 3)
-	if err != nil {
-		return nil, err
-	}
-	if c.TLS, err = s.authority.ClientTLS(s.client); err != nil {
-		return c, err
-	}
-	flags = append(flags, "--watch-progress-notify-interval=5s")
-	return c, c.Start(append(flags, s.authority.MemberFlags(served)...)...)
 }
 
 func (s *sides) end() {

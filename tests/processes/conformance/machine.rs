@@ -116,7 +116,9 @@ impl Machine {
                 compaction::finish(&self.storage).unwrap();
                 frame.only_header(Some(&self.header()))
             }
-            Reply::Done | Reply::Copied => frame.only_header(Some(&self.header())),
+            Reply::Done | Reply::Copied | Reply::BudgetsSet => {
+                frame.only_header(Some(&self.header()))
+            }
             Reply::Alarm(alarms) => frame.alarm(&alarms),
             reply @ (Reply::Members { .. } | Reply::TokenGiven { .. }) => {
                 panic!("{reply:?} was not asked for")

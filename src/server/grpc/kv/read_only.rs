@@ -8,7 +8,7 @@ use base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op:
 /// As in etcd, a nested transaction counts as a change, and a transaction is served from this
 /// member's own state if all of its ranges are serializable, which is also true if it has none,
 /// even if it compares.
-pub(super) fn is_serializable(txn: &TxnRequest) -> Option<bool> {
+pub(crate) fn is_serializable(txn: &TxnRequest) -> Option<bool> {
     let ranges: Option<Vec<&RangeRequest>> =
         txn.success.iter().chain(&txn.failure).map(range).collect();
     Some(ranges?.iter().all(|range| range.serializable))

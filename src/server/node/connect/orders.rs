@@ -21,15 +21,18 @@ use crate::{
     source::{Link, Source},
     state_machine::about,
 };
-use base::proto::{
-    command::command::Operation,
-    connect::{
-        ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
-        ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
-        Connection, ConnectionRemove, ConnectionSet, Connectivity, Stage, StageSet, Standby,
-        clusters_asked::Order,
+use base::{
+    proto::{
+        command::command::Operation,
+        connect::{
+            ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
+            ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
+            Connection, ConnectionRemove, ConnectionSet, Connectivity, Stage, StageSet, Standby,
+            clusters_asked::Order,
+        },
+        peer::Passed,
     },
-    peer::Passed,
+    throughput::is_name,
 };
 
 /// How long writes are counted for the first report.
@@ -37,8 +40,6 @@ const FIRST_OBSERVED: Duration = Duration::from_secs(1);
 
 /// How long a deletion waits for members, and for a source that is to be left in step.
 const DELETION_PATIENCE: Duration = Duration::from_secs(2);
-
-const NAME_BYTES_MAX: usize = 63;
 
 type Done = Result<ClustersResponse, Trouble>;
 
@@ -67,8 +68,7 @@ impl Posts {
     async fn connect(&self, order: ClustersConnectRequest) -> Done {
         let ClustersConnectRequest { name, source, standby, read_only, force, dry_run, prefix } =
             order;
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        if !is_name(&name) {
             return Err(Trouble::BadName(name));
         }
         check_prefix(&prefix, standby)?;
@@ -224,7 +224,9 @@ impl Posts {
         let own = self.parts.identity.member;
         tokio::select! {
             _ = connections.wait_for(|now| now.named(name).is_none()) => Ok(()),
-            _ = leadership.wait_for(|now| now.leader != Some(own)) => Err(Rejection::Changed.into()),
+            _ = leadership.wait_for(|now| now.leader != Some(own)) => {
+                Err(Rejection::Changed.into())
+            }
         }
     }
 

@@ -17,6 +17,7 @@ use base::{
             Reply, Request, TimingAsked, TimingReply, Versions, VersionsAsked, reply, request,
         },
         region::MemberLog,
+        throughput::{UsageAsked, UsageReply},
     },
     types::MemberId,
 };
@@ -77,6 +78,7 @@ questions!(
     Arrived => Arrived => ArrivedReply,
     VersionsAsked => Versions => Versions,
     Passed => Passed => PassedReply,
+    UsageAsked => Usage => UsageReply,
 );
 
 /// Those that a release may not know. Its answer is `None` then, and it has done nothing.

@@ -170,6 +170,7 @@ pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
         | Request::LogShared(_)
         | Request::Clusters(_)
         | Request::Passed(_)
+        | Request::Usage(_)
         | Request::Timing(_) => Vec::new(),
     }
 }

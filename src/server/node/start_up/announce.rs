@@ -16,10 +16,10 @@ use crate::{
         state::compaction::Compactions,
     },
     raft::{Content, Notice},
-    state_machine::{Reply, View, account},
+    state_machine::{Reply, View, account, budgets},
     storage::Storage,
 };
-use base::{region::Account, types::Identity};
+use base::{proto::throughput::BudgetsSet, region::Account, types::Identity};
 
 /// Tells the parts of a member what the apply thread has done.
 pub(crate) struct Announcer {
@@ -30,6 +30,7 @@ pub(crate) struct Announcer {
     pub(crate) account: watch::Sender<Option<Arc<Account>>>,
     pub(crate) alarms: watch::Sender<Arc<Alarms>>,
     pub(crate) connections: watch::Sender<Arc<Connections>>,
+    pub(crate) budgets: watch::Sender<Arc<BudgetsSet>>,
     pub(crate) compactions: Compactions,
     /// Set once Raft runs; nothing is kept before.
     pub(crate) keeper: Arc<OnceLock<LeaseKeeper>>,
@@ -46,6 +47,7 @@ impl Announcer {
                 self.refresh_alarms();
                 self.refresh_floor();
                 self.refresh_connections();
+                self.refresh_budgets();
                 return;
             }
         };
@@ -55,6 +57,7 @@ impl Announcer {
             outcome.applied.auth.iter().for_each(|change| self.authentication_changed(change));
             match &outcome.applied.reply {
                 Ok(Reply::Compact(compacted)) => self.compactions.add(*compacted),
+                Ok(Reply::BudgetsSet) => self.refresh_budgets(),
                 Ok(Reply::Copied) => self.refresh_floor(),
                 _ => {}
             }
@@ -113,6 +116,13 @@ impl Announcer {
             self.take_over(keeper, term);
         }
         self.connections.send_replace(Arc::new(now));
+    }
+
+    fn refresh_budgets(&self) {
+        match budgets::read(&self.storage.snapshot()) {
+            Ok(budgets) => drop(self.budgets.send_replace(Arc::new(budgets))),
+            Err(error) => error!(%error, "could not read the budgets"),
+        }
     }
 
     fn refresh_floor(&self) {

@@ -18,6 +18,7 @@ use crate::{
         members::{ask::OwnAnswer, programs::Programs},
         orders::survivors::Survivors,
         state::hashes::Hashes,
+        throughput::Ledger,
         upkeep::whereabouts::Whereabouts,
     },
     raft::{Applied, Held, ProposeError, Raft, ReadError},
@@ -56,6 +57,7 @@ pub(crate) struct Answers {
     programs: Programs,
     whereabouts: Whereabouts,
     desk: Desk,
+    ledger: Ledger,
 }
 
 impl Answers {
@@ -64,7 +66,7 @@ impl Answers {
         keeper: LeaseKeeper,
         hashes: Hashes,
         (placement, timekeeper, survivors): (Placement, Timekeeper, Survivors),
-        (programs, desk): (Programs, Desk),
+        (programs, desk, ledger): (Programs, Desk, Ledger),
     ) -> Answers {
         let proposed = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
         let whereabouts = Whereabouts::new(&raft, &programs);
@@ -80,6 +82,7 @@ impl Answers {
             programs,
             whereabouts,
             desk,
+            ledger,
         }
     }
 
@@ -158,6 +161,7 @@ impl Answers {
             Request::Versions(asked) => Reply::Versions(self.programs.own(asked).await),
             // A member that can't read its store has nothing that a cluster could go on with.
             Request::Log(_) => Reply::Log(self.survivors.log().unwrap_or_default()),
+            Request::Usage(asked) => Reply::Usage(self.ledger.usage(asked)),
             Request::Clusters(_) | Request::Passed(_) => self.desk.answer(request).await,
         }
     }
@@ -255,6 +259,7 @@ fn needs_keys(request: &Request) -> bool {
         | Request::Timing(_)
         | Request::Log(_)
         | Request::Arrived(_)
+        | Request::Usage(_)
         | Request::Versions(_) => false,
     }
 }

@@ -17,10 +17,10 @@ use crate::{
         start_up::announce::Announcer,
         state::{compaction::Compactions, hashes::Hashes},
     },
-    state_machine::{InForce, account},
+    state_machine::{InForce, account, budgets},
     storage::{self, Storage},
 };
-use base::region::Account;
+use base::{proto::throughput::BudgetsSet, region::Account};
 
 /// What the apply thread keeps up to date about users.
 pub(crate) struct Authority {
@@ -41,6 +41,7 @@ pub(crate) struct Told {
     pub(crate) account: watch::Receiver<Option<Arc<Account>>>,
     pub(crate) alarms: watch::Receiver<Arc<Alarms>>,
     pub(crate) connections: watch::Receiver<Arc<Connections>>,
+    pub(crate) budgets: watch::Receiver<Arc<BudgetsSet>>,
     pub(crate) compactions: Compactions,
     pub(crate) hashes: Hashes,
     pub(crate) authority: Authority,
@@ -61,6 +62,7 @@ impl Told {
         let (alarms, alarms_now) = watch::channel(Arc::new(Alarms::read(&snapshot)?));
         let (connections, connections_now) =
             watch::channel(Arc::new(Connections::read(&snapshot)?));
+        let (budgets, budgets_now) = watch::channel(Arc::new(budgets::read(&snapshot)?));
         let compactions = Compactions::new(Head::read(&snapshot)?.floor, options.settings);
         let hashes = Hashes::new(storage.clone(), compactions.clone());
         let authority = Authority::new(options);
@@ -72,6 +74,7 @@ impl Told {
             account,
             alarms,
             connections,
+            budgets,
             compactions: compactions.clone(),
             keeper: keeper.clone(),
             tokens: authority.tokens.clone(),
@@ -81,6 +84,7 @@ impl Told {
             account: account_now,
             alarms: alarms_now,
             connections: connections_now,
+            budgets: budgets_now,
             compactions,
             hashes,
             authority,

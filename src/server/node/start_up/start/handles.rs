@@ -24,6 +24,7 @@ use crate::{
         space::Space,
         start_up::{answer::Answers, told::Told},
         state::saver::Saver,
+        throughput::{self, Ledger, Throughput},
     },
     raft::Raft,
     storage::Storage,
@@ -58,8 +59,9 @@ impl Handles {
         let survivors = Survivors::new(raft, storage, &told.members, options.labels.role(), end);
         let programs = Programs::new(raft, &options.version, &options.formats, options.epoch);
         let ((desk, inbox), hashes) = (Desk::new(), told.hashes.clone());
-        let (regions, asked) =
-            ((placement.clone(), timekeeper.clone(), survivors.clone()), (programs.clone(), desk));
+        let (regions, ledger) =
+            ((placement.clone(), timekeeper.clone(), survivors.clone()), Ledger::default());
+        let asked = (programs.clone(), desk, ledger.clone());
         let answers = Answers::new(raft.clone(), keeper.clone(), hashes, regions, asked);
         let leader = Leader::new(raft.clone(), answers.to_itself());
         let (members, limits) = (told.members.clone(), (options.settings, timeout, options.seed));
@@ -78,7 +80,11 @@ impl Handles {
             passage(raft, told, (&proposer, &reader), (&leases, &credentials), timeout);
         let formats =
             FormatKeeper { proposer: proposer.clone(), members: told.members.clone(), programs };
+        let priced =
+            priced(options, raft, told, (&proposer, &reader), (&watch, &credentials, &formats));
+        let (throughput, pricing) = Throughput::new(priced, ledger);
         let node = Node {
+            throughput,
             formats,
             clusters: Clusters { raft: raft.clone(), leader: leader.clone() },
             passage,
@@ -100,7 +106,7 @@ impl Handles {
         };
         let connected = connect::run(connected(options, raft, told, &node), inbox).boxed();
         let serving = [proposing.boxed(), reading.boxed(), renewing.boxed(), passing];
-        let work = serving.into_iter().chain([versions, connected]).collect();
+        let work = serving.into_iter().chain([versions, connected, pricing.boxed()]).collect();
         Handles { node, keeper, answers, placement, leader, timekeeper, work }
     }
 }
@@ -122,6 +128,27 @@ fn passage(
         timeout,
     });
     (passage, passing.boxed())
+}
+
+fn priced(
+    options: &Options,
+    raft: &Raft,
+    told: &Told,
+    (proposer, reader): (&Proposer, &Reader),
+    (hub, credentials, formats): (&WatchHub, &Credentials, &FormatKeeper),
+) -> throughput::Parts {
+    throughput::Parts {
+        own: options.identity.member,
+        region: options.labels.region.clone(),
+        raft: raft.clone(),
+        proposer: proposer.clone(),
+        reader: reader.clone(),
+        hub: hub.clone(),
+        credentials: credentials.clone(),
+        formats: formats.clone(),
+        members: told.members.clone(),
+        budgets: told.budgets.clone(),
+    }
 }
 
 fn connected(options: &Options, raft: &Raft, told: &Told, node: &Node) -> connect::Parts {

@@ -1,0 +1,34 @@
+#!/bin/bash
+# What tenants get beside one that wants too much: `make throughput-targets`. Nothing else should run meanwhile.
+# Exit status 1: a target is missed.
+#
+#   targets.sh SERVER ETCD [ROW...]
+#
+#   tenants     three tenants and an admin, and a budget that changes (5 minutes)
+#   api-server  a real control plane as the noisy one (3 minutes)
+#   cost        puts and gets without budgets, against the build that BEFORE names (5 minutes)
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+table=benches/throughput/RESULTS.md
+. benches/rows.sh
+server=$(realpath "$1") etcd=$(realpath "$2")
+rows=("${@:3}")
+[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server cost)
+
+cost() {
+    local before=${BEFORE:?it names the binary of a commit without budgets} figures
+    figures=$(make --no-print-directory bench ORRERY_BIN="$server" ETCD="$before" ROWS=put,get)
+    echo "$figures" >&2
+    ratio() { awk -F ' *[|] *' -v name="$1" '$2 == name { print $5 }' <<<"$figures"; }
+    row 'puts a second without budgets, against the build before' "$(ratio 'per second')" '>=' 0.98 ''
+    row 'linearizable gets, the same' "$(ratio 'linearizable: per second')" '>=' 0.98 ''
+}
+
+for name in "${rows[@]}"; do
+    case $name in
+    cost) cost ;;
+    *) rows_of throughput -server "$server" -etcd "$etcd" "$name" ;;
+    esac
+done
+exit "$missed"

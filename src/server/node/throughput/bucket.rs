@@ -1,0 +1,267 @@
+//! What one tenant may still spend at this member, and the queue of those who wait for more.
+//!
+//! A request passes while anything is left, and may leave a debt: what a read costs shows only
+//! afterwards. Connections that wait get equal parts by cost, each with its requests in order: a
+//! request's place is what its connection will have been given before it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use crate::node::Error;
+
+/// For how long what is not spent here is kept, in seconds. More would let a client that goes from
+/// member to member spend more than the budget.
+const STOCK_SECS: f64 = 0.25;
+
+/// Connections are told apart by so many hashes.
+const FLOWS: u64 = 1024;
+
+/// Bytes of a tenant's requests that may wait, each counted with what its call holds besides.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+const CALL_BYTES: usize = 4 << 10;
+
+/// How soon the first in the queue notices that the rate has changed.
+const LOOK: Duration = Duration::from_millis(50);
+
+pub(super) struct Bucket(Mutex<State>);
+
+/// In request units.
+struct State {
+    /// For each second; `None` without a budget.
+    rate: Option<f64>,
+    level: f64,
+    filled: Instant,
+    /// Since the last reading, and the debt that there was then.
+    drawn: f64,
+    debt_before: f64,
+    was_short: bool,
+    queue: Queue,
+}
+
+/// Places are in hundredths of a unit.
+#[derive(Default)]
+struct Queue {
+    /// By place and number. Only the first looks at the level; each is woken when it becomes that.
+    waiting: BTreeMap<(u64, u64), Arc<Notify>>,
+    bytes: usize,
+    numbered: u64,
+    /// The place that was served last, and the next one of each flow.
+    served: u64,
+    next: BTreeMap<u64, u64>,
+}
+
+/// A request in the queue, which it leaves however it ends.
+struct Waiting<'a> {
+    bucket: &'a Bucket,
+    place: (u64, u64),
+    flow: u64,
+    bytes: usize,
+    /// What its flow gets back if it gives up.
+    unserved: u64,
+    is_first: Arc<Notify>,
+}
+
+impl Bucket {
+    pub(super) fn new() -> Bucket {
+        Bucket(Mutex::new(State {
+            rate: None,
+            level: 0.0,
+            filled: Instant::now(),
+            drawn: 0.0,
+            debt_before: 0.0,
+            was_short: false,
+            queue: Queue::default(),
+        }))
+    }
+
+    /// Request units a second; `None` lets all pass, and forgives debts.
+    pub(super) fn set_rate(&self, rate: Option<f64>) {
+        let mut state = self.filled();
+        if state.rate.is_none() || rate.is_none() {
+            (state.level, state.debt_before) = (rate.unwrap_or(0.0) * STOCK_SECS, 0.0);
+        }
+        state.rate = rate;
+    }
+
+    /// What is kept at most; 0 without a budget.
+    pub(super) fn stock(&self) -> f64 {
+        self.filled().rate.unwrap_or(0.0) * STOCK_SECS
+    }
+
+    /// Whether units could be drawn without waiting or passing anybody.
+    pub(super) fn try_take(&self, units: f64) -> bool {
+        let mut state = self.filled();
+        let passes = state.rate.is_none() || state.queue.waiting.is_empty() && state.level > 0.0;
+        match passes {
+            true => state.draw(units),
+            false => state.was_short = true,
+        }
+        passes
+    }
+
+    /// Waits for its turn, and then draws what `units` says by then.
+    ///
+    /// # Errors
+    /// The queue is full.
+    pub(super) async fn take(
+        &self,
+        (flow, bytes): (u64, usize),
+        units: impl Fn() -> f64,
+    ) -> Result<f64, Error> {
+        let mut waiting = Waiting::enter(self, (flow % FLOWS, bytes + CALL_BYTES), units())?;
+        loop {
+            let units = units();
+            let short_for = {
+                let mut state = self.filled();
+                state.was_short = true;
+                let is_first = state.queue.waiting.keys().next() == Some(&waiting.place);
+                match state.rate.filter(|_| state.level <= 0.0) {
+                    _ if !is_first => None,
+                    Some(rate) => {
+                        Some(Duration::try_from_secs_f64(-state.level / rate).unwrap_or(LOOK))
+                    }
+                    None => {
+                        state.draw(units);
+                        (state.queue.served, waiting.unserved) = (waiting.place.0, 0);
+                        return Ok(units);
+                    }
+                }
+            };
+            match short_for {
+                // The clock must have moved, even where the level is exactly 0.
+                Some(time) => sleep(time.clamp(Duration::from_micros(1), LOOK)).await,
+                None => waiting.is_first.notified().await,
+            }
+        }
+    }
+
+    /// Draws more, or gives back, for a request that has passed.
+    pub(super) fn correct(&self, units: f64) {
+        self.filled().draw(units);
+    }
+
+    /// Units a second that were paid since the last reading, and whether more were wanted. A debt
+    /// counts as it is paid off.
+    pub(super) fn read(&self, since: Duration) -> (f64, bool) {
+        let mut state = self.filled();
+        let debt = (-state.level).max(0.0);
+        let paid = std::mem::take(&mut state.drawn) + state.debt_before - debt;
+        state.debt_before = debt;
+        let rate = paid.max(0.0) / since.as_secs_f64().max(f64::EPSILON);
+        // A burst of one that has left most of its part unused is no reason to take from others.
+        let is_exhausted = state.rate.is_some_and(|allowed| rate >= allowed * 0.9);
+        (rate, (std::mem::take(&mut state.was_short) || debt > 0.0) && is_exhausted)
+    }
+
+    fn filled(&self) -> MutexGuard<'_, State> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(rate) = state.rate {
+            let now = Instant::now();
+            let gained = rate * now.duration_since(state.filled).as_secs_f64();
+            (state.level, state.filled) = ((state.level + gained).min(rate * STOCK_SECS), now);
+        }
+        state
+    }
+}
+
+impl State {
+    fn draw(&mut self, units: f64) {
+        self.drawn += units;
+        if self.rate.is_some() {
+            self.level -= units;
+        }
+    }
+}
+
+impl Waiting<'_> {
+    fn enter(
+        bucket: &Bucket,
+        (flow, bytes): (u64, usize),
+        units: f64,
+    ) -> Result<Waiting<'_>, Error> {
+        let queue = &mut bucket.filled().queue;
+        // A request that is larger than the queue may wait alone.
+        if queue.bytes > 0 && queue.bytes + bytes > QUEUE_BYTES_MAX {
+            return Err(Error::TooManyRequests);
+        }
+        let (next, unserved) = (queue.next.entry(flow).or_default(), (units * 100.0) as u64);
+        let place = (queue.served.max(*next), queue.numbered);
+        *next = place.0 + unserved;
+        (queue.bytes, queue.numbered) = (queue.bytes + bytes, queue.numbered + 1);
+        let is_first = queue.waiting.entry(place).or_default().clone();
+        Ok(Waiting { bucket, place, flow, bytes, unserved, is_first })
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let queue = &mut self.bucket.filled().queue;
+        queue.waiting.remove(&self.place);
+        queue.bytes -= self.bytes;
+        queue.next.entry(self.flow).and_modify(|next| *next = next.saturating_sub(self.unserved));
+        match queue.waiting.values().next() {
+            Some(first) => first.notify_one(),
+            None => *queue = Queue::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt, future::join_all};
+
+    use super::*;
+
+    fn empty(rate: f64) -> Bucket {
+        let bucket = Bucket::new();
+        bucket.set_rate(Some(rate));
+        assert!(bucket.try_take(bucket.stock()));
+        bucket
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_pass_at_the_rate_and_a_debt_is_paid_first() {
+        let (bucket, begun) = (empty(1000.0), Instant::now());
+        bucket.correct(2000.0);
+        join_all((0..300).map(|_| bucket.take((0, 0), || 10.0))).await;
+        assert_eq!(begun.elapsed().as_millis() / 100, 49);
+        let (rate, is_hungry) = bucket.read(begun.elapsed());
+        assert_eq!(((rate / 100.0) as u32, is_hungry), (10, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_with_cheap_requests_gets_as_much_as_one_with_dear_ones() {
+        let (bucket, begun) = (empty(1000.0), Instant::now());
+        let lists = join_all((0..100).map(|_| bucket.take((1, 0), || 100.0)));
+        let writes = async {
+            for _ in 0..200 {
+                bucket.take((2, 0), || 5.0).await.unwrap();
+            }
+            begun.elapsed()
+        };
+        let (_, took) = tokio::join!(lists, writes);
+        assert!((1800..2300).contains(&took.as_millis()), "{took:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_full_queue_refuses_and_who_gives_up_leaves_it() {
+        let bucket = empty(400.0);
+        bucket.correct(1e9);
+        let mut first = Box::pin(bucket.take((0, QUEUE_BYTES_MAX), || 1.0));
+        assert_eq!((&mut first).now_or_never(), None);
+        assert_eq!(bucket.take((1, 0), || 1.0).await, Err(Error::TooManyRequests));
+        drop(first);
+        let mut next = Box::pin(bucket.take((1, 0), || 1.0));
+        assert_eq!((&mut next).now_or_never(), None);
+        bucket.set_rate(None);
+        assert_eq!(next.await, Ok(1.0));
+    }
+}

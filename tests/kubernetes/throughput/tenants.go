@@ -1,0 +1,201 @@
+package main
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"orrery.invalid/tests/members"
+)
+
+const (
+	// Each quiet tenant makes so many requests a second by the clock, puts and gets in turn.
+	quietRate = 500
+	// The noisy one always has so many under way, and would take all that the store can do.
+	noisyWriters, noisyListers = 64, 8
+	keys, valueBytes, pageKeys = 2000, 1000, 500
+)
+
+// scene is two quiet tenants, a noisy one and an admin.
+type scene struct {
+	quiet                 []*clientv3.Client
+	writer, lister, admin *clientv3.Client
+	failed                atomic.Int64
+	// Hundredths of the request units that the noisy one was charged.
+	charged atomic.Int64
+}
+
+func newScene(ctx context.Context, s *store) (*scene, error) {
+	var clients []*clientv3.Client
+	for _, name := range []string{"one", "two", "noisy", "noisy", "root"} {
+		client, err := s.client(name)
+		if err != nil {
+			return nil, err
+		}
+		context.AfterFunc(ctx, func() { client.Close() })
+		clients = append(clients, client)
+	}
+	c := &scene{quiet: clients[:2], writer: clients[2], lister: clients[3], admin: clients[4]}
+	for n := range keys {
+		if _, err := c.admin.Put(ctx, fmt.Sprintf("noisy/%04d", n), string(value())); err != nil {
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+func value() []byte {
+	bytes := make([]byte, valueBytes)
+	for at := 0; at < valueBytes; at += 8 {
+		binary.LittleEndian.PutUint64(bytes[at:], rand.Uint64())
+	}
+	return bytes
+}
+
+// noise goes on until it is told to end, and then waits for its requests.
+func (c *scene) noise(ctx context.Context) (end func()) {
+	var ended atomic.Bool
+	var all sync.WaitGroup
+	for n := range noisyWriters + noisyListers {
+		writer, lister := pb.NewKVClient(c.writer.ActiveConnection()), pb.NewKVClient(c.lister.ActiveConnection())
+		all.Go(func() {
+			for !ended.Load() && ctx.Err() == nil {
+				var units float64
+				var err error
+				if key := fmt.Appendf(nil, "noisy/%04d", rand.IntN(keys-pageKeys)); n < noisyWriters {
+					units, err = members.Charged(ctx, writer.Put, &pb.PutRequest{Key: key, Value: value()})
+				} else {
+					units, err = members.Charged(ctx, lister.Range, &pb.RangeRequest{Key: key, RangeEnd: []byte("noisy0"), Limit: pageKeys})
+				}
+				c.charged.Add(int64(math.Round(units * 100)))
+				c.count(err)
+			}
+		})
+	}
+	return func() { ended.Store(true); all.Wait() }
+}
+
+func (c *scene) count(err error) {
+	if err != nil && c.failed.Add(1) <= 3 {
+		log.Print("a request has failed: ", err)
+	}
+}
+
+// paced returns how long each request has taken from when it was due.
+func (c *scene) paced(rate int, lasting time.Duration, request func(n int) error) []time.Duration {
+	took, begun := make([]time.Duration, int(lasting.Seconds()*float64(rate))), time.Now()
+	var all sync.WaitGroup
+	for n := range took {
+		due := begun.Add(time.Duration(n) * time.Second / time.Duration(rate))
+		time.Sleep(time.Until(due))
+		all.Go(func() { c.count(request(n)); took[n] = time.Since(due) })
+	}
+	all.Wait()
+	return took
+}
+
+// others runs the quiet tenants and the admin for a time, and returns their latencies.
+func (c *scene) others(ctx context.Context, lasting time.Duration) (tenants, admin []time.Duration) {
+	var admins sync.WaitGroup
+	admins.Go(func() {
+		admin = c.paced(10, lasting, func(n int) error {
+			ops := []clientv3.Op{clientv3.OpGet("noisy/0000"), clientv3.OpDelete(fmt.Sprintf("noisy/%04d", 1+n%1000))}
+			_, err := c.admin.Do(ctx, ops[n%2])
+			return err
+		})
+	})
+	tenants = c.paced(2*quietRate, lasting, func(n int) error {
+		key := fmt.Sprint("quiet/", n%2, "/", rand.IntN(keys))
+		_, err := c.quiet[n%2].Do(ctx, []clientv3.Op{clientv3.OpPut(key, string(value())), clientv3.OpGet(key)}[n/2%2])
+		return err
+	})
+	admins.Wait()
+	return tenants, admin
+}
+
+// rate is the request units a second that the noisy one is charged while something happens.
+func (c *scene) rate(meanwhile func()) float64 {
+	before, begun := c.charged.Load(), time.Now()
+	meanwhile()
+	return float64(c.charged.Load()-before) / 100 / time.Since(begun).Seconds()
+}
+
+// compared runs the others without noise, with it, and without again. It returns by how much their p99 has grown, the
+// admin's longest request, and the noisy one's rate.
+func (c *scene) compared(ctx context.Context, lasting time.Duration, beforeNoise func()) (float64, time.Duration, float64) {
+	p99 := func(all []time.Duration) time.Duration { slices.Sort(all); return all[len(all)*99/100] }
+	before, _ := c.others(ctx, lasting/2)
+	beforeNoise()
+	end := c.noise(ctx)
+	var beside, admin []time.Duration
+	rate := c.rate(func() { beside, admin = c.others(ctx, lasting) })
+	end()
+	after, _ := c.others(ctx, lasting/2)
+	quiet, noisy := p99(append(before, after...)), p99(beside)
+	log.Printf("p99 of the others: %v when it is quiet, %v beside the noise", quiet, noisy)
+	return noisy.Seconds() / quiet.Seconds(), slices.Max(admin), rate
+}
+
+func measureTenants(ctx context.Context, s *store) error {
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+	budget, err := s.third()
+	c, unready := newScene(ctx, s)
+	if err = errors.Join(err, unready, s.give("one", budget), s.give("two", budget)); err != nil {
+		return err
+	}
+	// Only now, or it would have idle time to spend.
+	grown, admin, rate := c.compared(ctx, s.time, func() { err = s.give("noisy", budget) })
+	row("p99 of the others beside the noisy one, against quiet", grown, "<=", 1.2, "x")
+	row("what the noisy one gets of its budget", 100*rate/float64(budget), ">=", 95, "%")
+	row("by how much that differs from its budget", math.Abs(100*rate/float64(budget)-100), "<=", 5, "%")
+	row("an admin's longest get or delete meanwhile", admin.Milliseconds(), "<", 100, "ms")
+
+	_, unremoved := s.tool.Throughput("set -n noisy --remove")
+	if err = errors.Join(err, unremoved, s.give("noisy", budget/2)); err != nil {
+		return err
+	}
+	end := c.noise(ctx)
+	defer end()
+	var longest time.Duration
+	for _, next := range []int{budget, budget / 2, budget, budget / 2} {
+		time.Sleep(3 * time.Second)
+		begun := time.Now()
+		if err := s.give("noisy", next); err != nil {
+			return err
+		}
+		// In force at the end of the first quarter of a second that is nearer to the new budget than to the old.
+		for isLow := next < budget; time.Since(begun) < 10*time.Second; {
+			if rate := c.rate(func() { time.Sleep(250 * time.Millisecond) }); rate < 0.75*float64(budget) == isLow {
+				break
+			}
+		}
+		longest = max(longest, time.Since(begun))
+	}
+	row("a budget doubled or halved: until it is in force", longest, "<", 1, "s")
+	row("requests of all tenants that failed", c.failed.Load(), "<=", 0, "")
+	return nil
+}
+
+// measureEtcd shows the same scene at a store without budgets.
+func measureEtcd(ctx context.Context, s *store) error {
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+	c, err := newScene(ctx, s)
+	if err == nil {
+		grown, admin, _ := c.compared(ctx, s.time/3, func() {})
+		log.Printf("etcd: p99 %.1f times that of a quiet run, an admin waited %v, %d requests failed", grown, admin, c.failed.Load())
+	}
+	return err
+}

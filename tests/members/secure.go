@@ -1,0 +1,28 @@
+package members
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+)
+
+// StartCluster starts three members with mutual TLS in a new directory, with the flags that measurements give them.
+func (a *Authority) StartCluster(binary, home string, client Pair) (*Cluster, error) {
+	served, err := a.Issue(filepath.Base(home))
+	shown, unread := a.ClientTLS(client)
+	if err = errors.Join(err, unread, os.MkdirAll(home, 0o755)); err != nil {
+		return nil, err
+	}
+	c, err := Prepare(binary, home, "https", 3)
+	if err != nil {
+		return nil, err
+	}
+	c.TLS = shown
+	// Without a port of its own for pages, etcd's gRPC costs several times as much with TLS.
+	flags := []string{"--listen-client-http-urls=https://127.0.0.1:0", "--watch-progress-notify-interval=5s"}
+	if err := c.Start(append(flags, a.MemberFlags(served)...)...); err != nil {
+		c.End()
+		return nil, err
+	}
+	return c, nil
+}
