@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"orrery.invalid/tests/members"
 )
@@ -252,6 +253,19 @@ func founding(m *members.Member) []string {
 // The tool is built beside its server.
 func etcdutl(t *testing.T) string {
 	return filepath.Join(filepath.Dir(binaryOf(t, "ETCDCTL")), "etcdutl")
+}
+
+// readyForEtcd does what etcd 3.6 needs before it takes a snapshot of a later release. The earlier ones do not look.
+func readyForEtcd(t *testing.T, endpoints []string) {
+	if etcdMinor() != 6 {
+		return
+	}
+	client := newClient(t, endpoints...)
+	eventually(t, patience, "the storage version", func() bool {
+		// Refused until the cluster has decided on its version, and once it is under way.
+		_, _ = client.Downgrade(deadline(t), clientv3.DowngradeEnable, "3.6")
+		return must(client.Status(deadline(t), endpoints[0])).StorageVersion == "3.6.0"
+	})
 }
 
 // contents is a digest of every file below a directory, with its name.

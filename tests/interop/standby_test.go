@@ -63,7 +63,10 @@ func TestAMoveChangesNoAnswer(t *testing.T) {
 				continue
 			}
 			answer, err := alone.ask(t.Context(), request)
-			if etcds := shown(request, answer, err); ours != etcds {
+			// Of several faults in a transaction, older releases name another.
+			_, isTxn := request.(*pb.TxnRequest)
+			isRefused := isTxn && etcdMinor() < 6 && err != nil && strings.HasPrefix(ours, "rpc error")
+			if etcds := shown(request, answer, err); ours != etcds && !isRefused {
 				t.Fatalf("%s: %T %s\nours: %s\netcd: %s", where, request, prototext.Format(request), ours, etcds)
 			}
 			if err == nil {

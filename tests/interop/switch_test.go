@@ -242,6 +242,7 @@ func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {
 	m, saved := old.Members[0], filepath.Join(t.TempDir(), "ours.db")
 	m.Kill()
 	check(t, os.RemoveAll(m.Argument("--data-dir")))
+	readyForEtcd(t, w.Endpoints())
 	etcdctl(t, w.Endpoints(), "", "snapshot", "save", saved)
 	must(client.Put(ctx, "later", "v"))
 	m.Set("--initial-cluster-token", "another")

@@ -169,6 +169,29 @@ fn a_cluster_comes_up_verifies_comes_back_and_leaves_nothing() {
     assert_eq!(std::fs::read_dir(cluster.path("")).unwrap().count(), 1);
 }
 
+#[test]
+fn budgets_come_from_the_file_and_the_flag() {
+    let cluster = Cluster { dir: TempDir::new().unwrap() };
+    let model = r#"{"apiVersion": "vlabs", "properties": {"masterProfile": {"cosmosEtcd": true},
+        "databaseAccount": {"locations": [{"locationName": "eastus", "failoverPriority": 0}],
+        "throughput": {"containers": [{"name": "shop", "users": ["a"], "throughput": 400}]}}}}"#;
+    std::fs::write(cluster.dir.path().join("model.json"), model).unwrap();
+    let refused = orrery(cluster.dir.path(), &["up", "--throughput", "450"]);
+    assert!(text(&refused.stderr).contains("in steps of 100") && !cluster.path("").exists());
+    cluster.runs(&[
+        "up",
+        "--port=0",
+        "--members-per-region=1",
+        "-m=model.json",
+        "--throughput=500",
+    ]);
+    let shown = cluster.runs(&["throughput", "show", "--output=json"]);
+    let containers = &serde_json::from_str::<Value>(&shown).unwrap()["budgets"]["containers"];
+    assert_eq!([&containers[0]["throughput"], &containers[1]["throughput"]], [400, 500]);
+    let kept = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["throughput"];
+    assert_eq!(kept["containers"][0]["name"], "shop");
+}
+
 /// As the articles have it, but for what their cloud wants to know.
 #[test]
 fn the_articles_lines_work() {
