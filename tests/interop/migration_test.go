@@ -52,6 +52,18 @@ func TestRoundTrip(t *testing.T) {
 	expectSameWrites(t, connectTo(t, ours.Members[0]), connectTo(t, last.Members[0]))
 }
 
+// A member calls itself ready before it has applied the end of its log.
+func TestASnapshotRightAfterAKillHasTheLastWrite(t *testing.T) {
+	t.Parallel()
+	c, saved := startCluster(t, 1), filepath.Join(t.TempDir(), "saved.db")
+	etcdctl(t, c.Endpoints(), "", "put", "last", "v")
+	c.Members[0].Kill()
+	c.restart(0)
+	etcdctl(t, c.Endpoints(), "", "snapshot", "save", saved)
+	status := run(t, etcdutl(t), "snapshot", "status", saved, "--write-out=json")
+	expect(t, status, strings.Contains(status, `"revision":2,`), true)
+}
+
 // What a killed etcd leaves behind is taken over, the newest writes from its log, and not touched.
 func TestDataDirectoryLeftBehind(t *testing.T) {
 	t.Parallel()

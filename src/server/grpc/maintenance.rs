@@ -1,7 +1,8 @@
 //! The Maintenance service: about this one member.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, async_trait};
 use tracing::{info, warn};
@@ -26,6 +27,9 @@ use base::{
     telemetry::METERS,
     types::{MemberId, Revision, Version},
 };
+
+/// How long a snapshot waits for the writes that were acknowledged before it was asked for.
+const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) struct Maintenance {
     status: StatusHandle,
@@ -151,6 +155,8 @@ impl maintenance_server::Maintenance for Maintenance {
         &self,
         _: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        // Without a quorum, what this member has is needed all the more.
+        let _ = timeout(CATCH_UP_MAX, self.reader.reach(Freshness::Linearizable, None)).await;
         Ok(Response::new(saved::stream(self.saver.save().await?)))
     }
 
