@@ -25,6 +25,8 @@ const (
 	// The noisy one always has so many under way, and would take all that the store can do.
 	noisyWriters, noisyListers = 64, 8
 	keys, valueBytes, pageKeys = 2000, 1000, 500
+	// What its requests cost.
+	putUnits, listUnits = 5.8, 1056
 )
 
 // scene is two quiet tenants, a noisy one and an admin.
@@ -63,27 +65,49 @@ func value() []byte {
 	return bytes
 }
 
+// noisy makes one request of the noisy tenant.
+func (c *scene) noisy(ctx context.Context, isList bool) error {
+	var units float64
+	var err error
+	if key := fmt.Appendf(nil, "noisy/%04d", rand.IntN(keys-pageKeys)); isList {
+		list := &pb.RangeRequest{Key: key, RangeEnd: []byte("noisy0"), Limit: pageKeys}
+		units, err = members.Charged(ctx, pb.NewKVClient(c.lister.ActiveConnection()).Range, list)
+	} else {
+		put := &pb.PutRequest{Key: key, Value: value()}
+		units, err = members.Charged(ctx, pb.NewKVClient(c.writer.ActiveConnection()).Put, put)
+	}
+	c.charged.Add(int64(math.Round(units * 100)))
+	return err
+}
+
 // noise goes on until it is told to end, and then waits for its requests.
 func (c *scene) noise(ctx context.Context) (end func()) {
 	var ended atomic.Bool
 	var all sync.WaitGroup
 	for n := range noisyWriters + noisyListers {
-		writer, lister := pb.NewKVClient(c.writer.ActiveConnection()), pb.NewKVClient(c.lister.ActiveConnection())
 		all.Go(func() {
 			for !ended.Load() && ctx.Err() == nil {
-				var units float64
-				var err error
-				if key := fmt.Appendf(nil, "noisy/%04d", rand.IntN(keys-pageKeys)); n < noisyWriters {
-					units, err = members.Charged(ctx, writer.Put, &pb.PutRequest{Key: key, Value: value()})
-				} else {
-					units, err = members.Charged(ctx, lister.Range, &pb.RangeRequest{Key: key, RangeEnd: []byte("noisy0"), Limit: pageKeys})
-				}
-				c.charged.Add(int64(math.Round(units * 100)))
-				c.count(err)
+				c.count(c.noisy(ctx, n >= noisyWriters))
 			}
 		})
 	}
 	return func() { ended.Store(true); all.Wait() }
+}
+
+// withinBudget returns the p99 of the others while the noisy one spends a budget by the clock, half on each kind.
+func (c *scene) withinBudget(ctx context.Context, lasting time.Duration, budget int) time.Duration {
+	var all sync.WaitGroup
+	for isList, price := range map[bool]float64{false: putUnits, true: listUnits} {
+		all.Go(func() { c.paced(float64(budget)/2/price, lasting, func(int) error { return c.noisy(ctx, isList) }) })
+	}
+	took, _ := c.others(ctx, lasting)
+	all.Wait()
+	return p99(took)
+}
+
+func p99(all []time.Duration) time.Duration {
+	slices.Sort(all)
+	return all[len(all)*99/100]
 }
 
 func (c *scene) count(err error) {
@@ -93,11 +117,11 @@ func (c *scene) count(err error) {
 }
 
 // paced returns how long each request has taken from when it was due.
-func (c *scene) paced(rate int, lasting time.Duration, request func(n int) error) []time.Duration {
-	took, begun := make([]time.Duration, int(lasting.Seconds()*float64(rate))), time.Now()
+func (c *scene) paced(rate float64, lasting time.Duration, request func(n int) error) []time.Duration {
+	took, begun := make([]time.Duration, int(lasting.Seconds()*rate)), time.Now()
 	var all sync.WaitGroup
 	for n := range took {
-		due := begun.Add(time.Duration(n) * time.Second / time.Duration(rate))
+		due := begun.Add(time.Duration(float64(n) / rate * float64(time.Second)))
 		time.Sleep(time.Until(due))
 		all.Go(func() { c.count(request(n)); took[n] = time.Since(due) })
 	}
@@ -131,10 +155,15 @@ func (c *scene) rate(meanwhile func()) float64 {
 	return float64(c.charged.Load()-before) / 100 / time.Since(begun).Seconds()
 }
 
-// compared runs the others without noise, with it, and without again. It returns by how much their p99 has grown, the
-// admin's longest request, and the noisy one's rate.
-func (c *scene) compared(ctx context.Context, lasting time.Duration, beforeNoise func()) (float64, time.Duration, float64) {
-	p99 := func(all []time.Duration) time.Duration { slices.Sort(all); return all[len(all)*99/100] }
+// comparison is the p99 of the others without the noise and beside it, the admin's longest request meanwhile, and the
+// noisy one's request units a second.
+type comparison struct {
+	quiet, noisy, admin time.Duration
+	rate                float64
+}
+
+// compared runs the others without noise, with it, and without again.
+func (c *scene) compared(ctx context.Context, lasting time.Duration, beforeNoise func()) comparison {
 	before, _ := c.others(ctx, lasting/2)
 	beforeNoise()
 	end := c.noise(ctx)
@@ -142,9 +171,7 @@ func (c *scene) compared(ctx context.Context, lasting time.Duration, beforeNoise
 	rate := c.rate(func() { beside, admin = c.others(ctx, lasting) })
 	end()
 	after, _ := c.others(ctx, lasting/2)
-	quiet, noisy := p99(append(before, after...)), p99(beside)
-	log.Printf("p99 of the others: %v when it is quiet, %v beside the noise", quiet, noisy)
-	return noisy.Seconds() / quiet.Seconds(), slices.Max(admin), rate
+	return comparison{p99(append(before, after...)), p99(beside), slices.Max(admin), rate}
 }
 
 func measureTenants(ctx context.Context, s *store) error {
@@ -155,12 +182,15 @@ func measureTenants(ctx context.Context, s *store) error {
 	if err = errors.Join(err, unready, s.give("one", budget), s.give("two", budget)); err != nil {
 		return err
 	}
+	within := c.withinBudget(ctx, s.time, budget)
 	// Only now, or it would have idle time to spend.
-	grown, admin, rate := c.compared(ctx, s.time, func() { err = s.give("noisy", budget) })
-	row("p99 of the others beside the noisy one, against quiet", grown, "<=", 1.2, "x")
-	row("what the noisy one gets of its budget", 100*rate/float64(budget), ">=", 95, "%")
-	row("by how much that differs from its budget", math.Abs(100*rate/float64(budget)-100), "<=", 5, "%")
-	row("an admin's longest get or delete meanwhile", admin.Milliseconds(), "<", 100, "ms")
+	found := c.compared(ctx, s.time, func() { err = s.give("noisy", budget) })
+	log.Printf("p99 of the others: %v if it is idle, %v within its budget, %v beside the noise", found.quiet, within, found.noisy)
+	row("p99 of the others, against a run in which it is idle", found.noisy.Seconds()/found.quiet.Seconds(), "<=", 1.2, "x")
+	row("the same, against one in which it keeps to its budget", found.noisy.Seconds()/within.Seconds(), "<=", 1.2, "x")
+	row("what the noisy one gets of its budget", 100*found.rate/float64(budget), ">=", 95, "%")
+	row("by how much that differs from its budget", math.Abs(100*found.rate/float64(budget)-100), "<=", 5, "%")
+	row("an admin's longest get or delete meanwhile", found.admin.Milliseconds(), "<", 100, "ms")
 
 	_, unremoved := s.tool.Throughput("set -n noisy --remove")
 	if err = errors.Join(err, unremoved, s.give("noisy", budget/2)); err != nil {
@@ -194,8 +224,9 @@ func measureEtcd(ctx context.Context, s *store) error {
 	defer done()
 	c, err := newScene(ctx, s)
 	if err == nil {
-		grown, admin, _ := c.compared(ctx, s.time/3, func() {})
-		log.Printf("etcd: p99 %.1f times that of a quiet run, an admin waited %v, %d requests failed", grown, admin, c.failed.Load())
+		found := c.compared(ctx, s.time/3, func() {})
+		log.Printf("etcd: p99 of the others %v if it is idle, %v beside the noise; an admin waited %v; %d requests failed",
+			found.quiet, found.noisy, found.admin, c.failed.Load())
 	}
 	return err
 }
