@@ -63,7 +63,6 @@ pub struct Charge {
     /// Its connection, if it waits when the budget is spent.
     flow: Option<u64>,
     is_list: bool,
-    paid: Units,
     is_counted: bool,
 }
 
@@ -119,14 +118,12 @@ impl Tenant {
 
 impl Charge {
     pub(super) fn free(tenant: Arc<Tenant>, method: Method) -> Charge {
-        let paid = Units::default();
         Charge {
             tenant,
             method,
             advance: None,
             flow: None,
             is_list: false,
-            paid,
             is_counted: false,
         }
     }
@@ -186,7 +183,6 @@ impl Charge {
         if self.is_list && requests == 1 {
             kept.list = Some(kept.list.map_or(price.get(), |before| (before + price.get()) / 2.0));
         }
-        self.paid = self.paid + price;
     }
 
     /// Waits until a stream may go on. One that has begun is not refused.
@@ -194,11 +190,6 @@ impl Charge {
         if let Some(flow) = self.flow.filter(|_| !self.tenant.bucket.try_take(0.0)) {
             let _ = self.tenant.bucket.take((flow, 0), || 0.0).await;
         }
-    }
-
-    /// So far.
-    pub fn paid(&self) -> Units {
-        self.paid
     }
 }
 
