@@ -14,9 +14,14 @@ row() {
 
 # The rows that one of the programs in tests/kubernetes prints.
 rows_of() {
-    local figures what value relation target unit
+    local figures what value relation target unit before
+    before=$(head -1 /proc/stat)
     # The lock is the one that benches and fault tests take.
     figures=$(flock "${TMPDIR:-/tmp}/orrery-heavy.lock" tests/kubernetes/run.sh "$@") || missed=1
+    # The ninth column is the time that the host has withheld.
+    awk '{ for (i = 2; i <= 9; i++) all += $i * (NR == 1 ? -1 : 1); withheld = $9 - withheld }
+        END { printf "The host withheld %.0f %% of the time.\n", 100 * withheld / all }' <<<"$before
+$(head -1 /proc/stat)" >&2
     while IFS=$'\t' read -r what value relation target unit; do
         [ -z "$what" ] || row "$what" "$value" "$relation" "$target" "$unit"
     done <<<"$figures"

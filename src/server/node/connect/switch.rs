@@ -26,6 +26,9 @@ const DRAIN_MAX: Duration = Duration::from_millis(1500);
 /// How long the side that follows may take to catch up before a switch.
 pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
+/// A source that catches up within this time is near enough for a fence.
+const NEARLY_LEVEL: Duration = Duration::from_millis(200);
+
 /// Comparisons that may come to no verdict: a compaction has come in between.
 const COMPARISONS_MAX: usize = 3;
 
@@ -105,8 +108,16 @@ impl Duty {
         self.until_replayed(self.head(), CATCH_UP_MAX).await?;
         self.push_users(link).await?;
         self.require_same(link).await?;
-        // So that little is left for the time in which writes wait.
-        self.until_replayed(self.head(), CATCH_UP_MAX).await
+        // What comes in during one round is left for the next, or for the time in which writes
+        // wait.
+        let end = Instant::now() + CATCH_UP_MAX;
+        loop {
+            let begun = Instant::now();
+            self.until_replayed(self.head(), CATCH_UP_MAX).await?;
+            if begun.elapsed() < NEARLY_LEVEL || Instant::now() >= end {
+                return Ok(());
+            }
+        }
     }
 
     pub(super) async fn roll_back(&self, link: &Link) -> Result<Switched, Trouble> {
