@@ -248,8 +248,11 @@ async fn a_directory_of_a_later_format_is_refused() {
     fs::write(&identity, before.replacen("\"format\": 1", "\"format\": 9", 1)).unwrap();
     cluster.restart(&[0]).await.unwrap_err();
     let log = cluster.log(0);
-    let words = "has format 9, and this release reads formats up to 3; start a newer release";
-    assert!(log.contains(words), "{log}");
+    let newest = base::types::Format::NEWEST;
+    let words = format!(
+        "has format 9, and this release reads formats up to {newest}; start a newer release"
+    );
+    assert!(log.contains(&words), "{log}");
 
     fs::write(&identity, before).unwrap();
     let segment = segment(&dir);
@@ -276,7 +279,8 @@ async fn a_member_with_a_later_format_of_connections_is_told_so() {
     let mut answer = Vec::new();
     // It may as well be a reset: the member has nothing more to say.
     let _ = peer.read_to_end(&mut answer);
-    assert_eq!(answer.get(..10), Some(&b"\0orrery\n\x03\0"[..]), "{answer:?}");
+    let own = [&b"\0orrery\n"[..], &base::types::Format::NEWEST.0.to_le_bytes()].concat();
+    assert!(answer.starts_with(&own), "{answer:?}");
     let text = String::from_utf8_lossy(&answer);
     assert!(text.contains("its connections have a newer format"), "{text}");
 }

@@ -105,8 +105,10 @@ fn another_cluster_or_a_newer_format_is_refused() {
     refuses(
         path,
         DEFAULT,
-        "--data-dir DIR has format 9, and this release reads formats up to 3; start a newer \
-         release",
+        &format!(
+            "--data-dir DIR has format 9, and this release reads formats up to {FORMAT}; start a \
+             newer release"
+        ),
     );
 }
 
@@ -149,7 +151,10 @@ fn a_newer_format_that_was_noted_stays_whatever_else_is_written() {
     let newer = Format(Format::NEWEST.0 + 1);
     noted.note(newer).unwrap();
     let text = std::fs::read_to_string(folder.path().join(IDENTITY_FILE)).unwrap();
-    assert!(text.contains(r#""format": 4"#) && text.contains("recovering"), "{text}");
+    assert!(
+        text.contains(&format!(r#""format": {newer}"#)) && text.contains("recovering"),
+        "{text}"
+    );
     drop(dir);
     let error = DataDir::open(folder.path(), DEFAULT).unwrap_err().to_string();
     assert!(error.ends_with("start a newer release"), "{error}");

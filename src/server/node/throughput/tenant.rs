@@ -118,14 +118,7 @@ impl Tenant {
 
 impl Charge {
     pub(super) fn free(tenant: Arc<Tenant>, method: Method) -> Charge {
-        Charge {
-            tenant,
-            method,
-            advance: None,
-            flow: None,
-            is_list: false,
-            is_counted: false,
-        }
+        Charge { tenant, method, advance: None, flow: None, is_list: false, is_counted: false }
     }
 
     /// `None` if it would have to wait. `least` is what it costs at least; `None` for a list.

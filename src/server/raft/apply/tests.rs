@@ -61,9 +61,10 @@ fn a_command_of_a_newer_release_is_not_passed_over() {
         let error = decoded.map_err(|error| error.to_string()).unwrap_err();
         assert_eq!(error, format!("a logged command: {words}"));
     };
+    let newest = base::types::Format::NEWEST;
     check(
         Command { operation: Some(put()), format: 9, ..Command::default() },
-        "format 9 is of a newer release, and this one knows formats up to 3",
+        &format!("format 9 is of a newer release, and this one knows formats up to {newest}"),
     );
     // An operation that was added after this program was built.
     check(
