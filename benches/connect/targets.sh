@@ -17,8 +17,6 @@ server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")
 [ ${#rows[@]} -gt 0 ] || rows=(switch kills copy prefix)
 
-# The API server and both stores share two cores with their clients, and have memory to spare.
-export GOGC=400
 for name in "${rows[@]}"; do
     rows_of connect -server "$server" -etcd "$etcd" "$name"
 done
