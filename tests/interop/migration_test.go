@@ -216,7 +216,12 @@ func expectSameStore(t *testing.T, h history, ours, etcds server) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), testDeadline)
 	defer cancel()
-	for _, start := range []int64{max(h.floor, 1), (h.floor + h.revision) / 2} {
+	first := max(h.floor, 1)
+	// Debian's etcd 3.4 forgets a deletion at the revision of its compaction.
+	if etcdMinor() < 5 {
+		first = h.floor + 1
+	}
+	for _, start := range []int64{first, max(first, (h.floor+h.revision)/2)} {
 		expectSameEvents(t, fmt.Sprintf("from %d of %d", start, h.revision),
 			ours.follow(t, ctx, start)(lastKey), etcds.follow(t, ctx, start)(lastKey))
 	}

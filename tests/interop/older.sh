@@ -1,7 +1,7 @@
 #!/bin/bash
 # The tests of connected clusters, with each older release of etcd as the source: `make interop-older`.
 #
-#   older.sh SERVER PEERS
+#   older.sh SERVER PEERS     SERVER is a build for tests: some of them break it on purpose
 #
 # 3.5 and 3.6 are built from their modules. 3.4 has none that builds: ETCD_3_4 names a binary, by default the `etcd`
 # in the path if it is of that release, as Debian 12's is.
