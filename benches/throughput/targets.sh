@@ -6,7 +6,7 @@
 #
 #   tenants     three tenants and an admin, and a budget that changes (5 minutes)
 #   api-server  a real control plane as the noisy one (3 minutes)
-#   cost        puts and gets without budgets, against the build that BEFORE names (5 minutes)
+#   cost        puts and gets without budgets, against the build that BEFORE names (12 minutes; ROUNDS=15)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -18,7 +18,7 @@ rows=("${@:3}")
 
 cost() {
     local before=${BEFORE:?it names the binary of a commit without budgets} figures
-    figures=$(make --no-print-directory bench ORRERY_BIN="$server" ETCD="$before" ROWS=put,get)
+    figures=$(make --no-print-directory bench ORRERY_BIN="$server" ETCD="$before" ROWS=put,get ARGS="--rounds ${ROUNDS:-15}")
     echo "$figures" >&2
     ratio() { awk -F ' *[|] *' -v name="$1" '$2 == name { print $5 }' <<<"$figures"; }
     row 'puts a second without budgets, against the build before' "$(ratio 'per second')" '>=' 0.98 ''

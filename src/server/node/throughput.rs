@@ -83,8 +83,12 @@ pub(crate) struct Parts {
 }
 
 impl Ledger {
+    fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
     fn tenants(&self) -> Option<Arc<Tenants>> {
-        self.tenants.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.is_on().then(|| self.tenants.read().unwrap_or_else(PoisonError::into_inner).clone())?
     }
 
     fn replace(&self, tenants: Option<Arc<Tenants>>) {
@@ -102,8 +106,7 @@ impl Ledger {
 impl Payer {
     /// `None` while nothing is priced, which costs one look.
     pub fn charge(&self, method: Method, key: Option<&[u8]>) -> Option<Charge> {
-        let tenants =
-            self.ledger.is_on.load(Ordering::Relaxed).then(|| self.ledger.tenants())??;
+        let tenants = self.ledger.tenants()?;
         Some(Charge::free(tenants.of(&self.user, self.certificate.as_deref(), key), method))
     }
 }
@@ -125,7 +128,7 @@ impl Throughput {
 
     /// Whether requests are priced at all. Costs one look.
     pub fn is_on(&self) -> bool {
-        self.0.ledger.is_on.load(Ordering::Relaxed)
+        self.0.ledger.is_on()
     }
 
     /// Waits for as long as a request must. `flow` tells its connection from others. `None` while

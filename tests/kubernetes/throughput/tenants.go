@@ -15,6 +15,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
 
 	"orrery.invalid/tests/members"
 )
@@ -25,6 +28,8 @@ const (
 	// The noisy one always has so many under way, and would take all that the store can do.
 	noisyWriters, noisyListers = 64, 8
 	keys, valueBytes, pageKeys = 2000, 1000, 500
+	// Pairs of runs that are compared.
+	turns = 9
 	// What its requests cost.
 	putUnits, listUnits = 5.8, 1056
 )
@@ -71,13 +76,24 @@ func (c *scene) noisy(ctx context.Context, isList bool) error {
 	var err error
 	if key := fmt.Appendf(nil, "noisy/%04d", rand.IntN(keys-pageKeys)); isList {
 		list := &pb.RangeRequest{Key: key, RangeEnd: []byte("noisy0"), Limit: pageKeys}
-		units, err = members.Charged(ctx, pb.NewKVClient(c.lister.ActiveConnection()).Range, list)
+		units, err = members.Charged(ctx, c.listUnread, list)
 	} else {
 		put := &pb.PutRequest{Key: key, Value: value()}
 		units, err = members.Charged(ctx, pb.NewKVClient(c.writer.ActiveConnection()).Put, put)
 	}
 	c.charged.Add(int64(math.Round(units * 100)))
 	return err
+}
+
+// unread leaves answers as they are. Decoding lists would keep this program's collector busy, and so delay the
+// quiet tenants before their requests have reached the store.
+type unread struct{ encoding.CodecV2 }
+
+func (unread) Unmarshal(mem.BufferSlice, any) error { return nil }
+
+func (c *scene) listUnread(ctx context.Context, list *pb.RangeRequest, options ...grpc.CallOption) (*pb.RangeResponse, error) {
+	options = append(options, grpc.ForceCodecV2(unread{encoding.GetCodecV2("proto")}))
+	return pb.NewKVClient(c.lister.ActiveConnection()).Range(ctx, list, options...)
 }
 
 // noise goes on until it is told to end, and then waits for its requests.
@@ -103,6 +119,22 @@ func (c *scene) withinBudget(ctx context.Context, lasting time.Duration, budget 
 	took, _ := c.others(ctx, lasting)
 	all.Wait()
 	return p99(took)
+}
+
+// inTurns returns what the noise does to the p99 of the others, against a tenant that keeps to its budget: the median
+// of several pairs of runs, since one stall of the machine decides the p99 of a single run.
+func (c *scene) inTurns(ctx context.Context, lasting time.Duration, budget int) float64 {
+	var ratios []float64
+	for range turns {
+		within := c.withinBudget(ctx, lasting/turns, budget)
+		end := c.noise(ctx)
+		beside, _ := c.others(ctx, lasting/turns)
+		end()
+		log.Printf("p99 of the others: %v within its budget, %v beside the noise", within, p99(beside))
+		ratios = append(ratios, p99(beside).Seconds()/within.Seconds())
+	}
+	slices.Sort(ratios)
+	return ratios[turns/2]
 }
 
 func p99(all []time.Duration) time.Duration {
@@ -182,12 +214,11 @@ func measureTenants(ctx context.Context, s *store) error {
 	if err = errors.Join(err, unready, s.give("one", budget), s.give("two", budget)); err != nil {
 		return err
 	}
-	within := c.withinBudget(ctx, s.time, budget)
 	// Only now, or it would have idle time to spend.
 	found := c.compared(ctx, s.time, func() { err = s.give("noisy", budget) })
-	log.Printf("p99 of the others: %v if it is idle, %v within its budget, %v beside the noise", found.quiet, within, found.noisy)
+	log.Printf("p99 of the others: %v if it is idle, %v beside the noise", found.quiet, found.noisy)
 	row("p99 of the others, against a run in which it is idle", found.noisy.Seconds()/found.quiet.Seconds(), "<=", 1.2, "x")
-	row("the same, against one in which it keeps to its budget", found.noisy.Seconds()/within.Seconds(), "<=", 1.2, "x")
+	row("the same, against one in which it keeps to its budget", c.inTurns(ctx, s.time, budget), "<=", 1.2, "x")
 	row("what the noisy one gets of its budget", 100*found.rate/float64(budget), ">=", 95, "%")
 	row("by how much that differs from its budget", math.Abs(100*found.rate/float64(budget)-100), "<=", 5, "%")
 	row("an admin's longest get or delete meanwhile", found.admin.Milliseconds(), "<", 100, "ms")

@@ -26,8 +26,13 @@ const DRAIN_MAX: Duration = Duration::from_millis(1500);
 /// How long the side that follows may take to catch up before a switch.
 pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
-/// A source that catches up within this time is near enough for a fence.
-const NEARLY_LEVEL: Duration = Duration::from_millis(200);
+/// How long a rollback lets writes wait for a source that is behind, and then lets them go on
+/// before it tries again. The source gains on them each time.
+const SHORT_FENCE: Duration = Duration::from_millis(350);
+const BETWEEN_FENCES: Duration = Duration::from_millis(150);
+
+/// Such fences before the one that lasts as long as it must: a source may be far away.
+const SHORT_FENCES_MAX: usize = 20;
 
 /// Comparisons that may come to no verdict: a compaction has come in between.
 const COMPARISONS_MAX: usize = 3;
@@ -108,19 +113,26 @@ impl Duty {
         self.until_replayed(self.head(), CATCH_UP_MAX).await?;
         self.push_users(link).await?;
         self.require_same(link).await?;
-        // What comes in during one round is left for the next, or for the time in which writes
-        // wait.
-        let end = Instant::now() + CATCH_UP_MAX;
-        loop {
-            let begun = Instant::now();
-            self.until_replayed(self.head(), CATCH_UP_MAX).await?;
-            if begun.elapsed() < NEARLY_LEVEL || Instant::now() >= end {
-                return Ok(());
-            }
-        }
+        self.until_replayed(self.head(), CATCH_UP_MAX).await
     }
 
     pub(super) async fn roll_back(&self, link: &Link) -> Result<Switched, Trouble> {
+        for _ in 0..SHORT_FENCES_MAX {
+            match self.roll_back_within(link, SHORT_FENCE).await {
+                Err(Trouble::Behind(..)) => self.parts.lift_fence().await?,
+                done => return done,
+            }
+            sleep(BETWEEN_FENCES).await;
+        }
+        self.roll_back_within(link, FENCE_MAX).await
+    }
+
+    /// `catching_up` is how long the source may take for the revisions that it lacks.
+    async fn roll_back_within(
+        &self,
+        link: &Link,
+        catching_up: Duration,
+    ) -> Result<Switched, Trouble> {
         let level = |_| async move {
             let (view, _) = self.now(Freshness::Any).await?;
             let (last, users) = (view.keys().revision().get(), view.auth()?);
@@ -128,7 +140,7 @@ impl Duty {
             if !self.are_pushed(users) {
                 return Err(Trouble::UsersChange);
             }
-            self.until_replayed(last, FENCE_MAX).await?;
+            self.until_replayed(last, catching_up).await?;
             link.head().await?;
             let there = link.leases().await?;
             // A holder may have been told the full time just before the fence.
