@@ -24,7 +24,7 @@ ENDPOINTS := 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379
 
 .DEFAULT_GOAL := help
 .PHONY: help setup prepare build quick run cluster compose deb deb-test unit-test test test-long rust-tests rust-tests-long
-.PHONY: check deny fuzz simulate simulate-witness
+.PHONY: check deny fuzz simulate simulate-witness simulate-joining
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-26s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -155,11 +155,14 @@ fuzz: setup ## feed the decoders with garbage, 5 minutes each (SECONDS_EACH=300)
 # crate that uses it.
 OPTIMISED := $(foreach crate,orrery orrery-base orrery-server,--config profile.dev.package.$(crate).opt-level=2)
 
-simulate: setup ## three members (WITNESS=1: one of them a witness) in one process, with faults, from many seeds (SEEDS=2000) or one (SEED=7)
+simulate: setup ## three members (WITNESS=1: one of them a witness; JOIN=1: one loses its disk) in one process, with faults, from many seeds (SEEDS=2000) or one (SEED=7)
 	ORRERY_SIM_SEED='$(SEED)' ORRERY_SIM_SEEDS='$(or $(SEEDS),2000)' \
-	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),a_witness_among,three_members)
+	  cargo test $(OPTIMISED) --test simulation -- --nocapture $(if $(WITNESS),a_witness_among,$(if $(JOIN),joins_again,three_members))
 
 simulate-witness:
 	@$(MAKE) --no-print-directory simulate WITNESS=1
+
+simulate-joining:
+	@$(MAKE) --no-print-directory simulate JOIN=1 SEEDS=$(or $(SEEDS),5000)
 
 include tests/tests.mk

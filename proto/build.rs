@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "etcd/lock.proto",
             "etcd/election.proto",
             "etcd/disk.proto",
+            "orrery/care.proto",
             "orrery/cluster.proto",
             "orrery/command.proto",
             "orrery/peer.proto",
@@ -65,6 +66,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".orrery.Command.operation.mirror")
         .boxed(".orrery.Command.operation.budgets_set")
         .boxed(".orrery.peer.Request.request.clusters")
+        .boxed(".orrery.peer.Request.request.care")
+        .boxed(".orrery.peer.Reply.reply.care")
         // It holds secrets.
         .skip_debug([".orrery.Source"])
         .compile_fds(services)?;

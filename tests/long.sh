@@ -21,6 +21,7 @@ fi
 run rust-tests-long
 run simulate
 run simulate-witness
+run simulate-joining
 run fuzz SECONDS_EACH=60
 if command -v go >/dev/null; then
     run etcd-suite

@@ -35,7 +35,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
 	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
-.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets interop interop-older jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets interop interop-older jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 peers: ## build the etcd to compare with (a minute; then cached)
@@ -103,6 +103,9 @@ connect-targets: ## a control plane that moves here from etcd and back, beside w
 
 throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost; BEFORE=binary; a quarter of an hour)
 	@server=$(SHIPPED_BIN) && benches/throughput/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
+
+care-targets: ## backups, undo, healing and the page, beside what they may take (ROWS=lost,azure,large,undo,heal,page,cost; KEEP=dir; half an hour)
+	@server=$(SHIPPED_BIN) && benches/care/targets.sh $$server $(subst $(comma), ,$(ROWS))
 
 bench-parts: ## what applying, ranges and log appends cost by themselves
 	cargo bench --bench apply --bench range --bench log_append

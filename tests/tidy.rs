@@ -10,8 +10,9 @@ use std::{
 /// lowest layer first. Cargo keeps the crates apart; the tools are free among themselves.
 const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
-    ("proto", &[]),
+    ("proto", &["types"]),
     ("characters", &[]),
+    ("objects", &[]),
     ("bbolt", &[]),
     ("log", &["types"]),
     ("tls", &[]),
@@ -62,6 +63,10 @@ const LAYERS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
+    (
+        "backup",
+        &["raft", "state_machine", "mvcc", "storage", "log", "characters", "types", "proto"],
+    ),
     ("source", &["storage", "proto", "network", "tls", "tool"]),
     ("node", LOWER),
     ("grpc", EDGE),
@@ -70,6 +75,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "settings",
             "grpc",
+            "objects",
             "node",
             "proto",
             "types",
@@ -138,6 +144,7 @@ const FLOORS: &[&str] = &[
     "leader",
     "connect",
     "throughput",
+    "care",
     "orders",
     "upkeep",
     "start_up",

@@ -277,3 +277,47 @@ groups:
           description: >-
             {{ $labels.instance }} of {{ $labels.job }} knows {{ $value }} committed entries that it has
             not applied; beyond 5,000 members refuse writes.
+
+      - alert: orreryBackupBehind
+        expr: orrery_backup_behind_seconds{job=~".*(etcd|orrery).*"} > 10
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The backup of {{ $labels.job }} is behind.
+          description: >-
+            The writes of the last {{ $value | humanizeDuration }} to {{ $labels.job }} could not be
+            restored. `orrery backup status` says why.
+
+      - alert: orreryBackupTrialFailed
+        expr: orrery_backup_trial_failed{job=~".*(etcd|orrery).*"} > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A trial restore of the backup of {{ $labels.job }} has failed.
+          description: >-
+            `orrery backup status` says why. Nothing old is deleted from the backup until a trial
+            succeeds.
+
+      - alert: orreryBackupDependsOnLeader
+        expr: orrery_backup_unfit_members{job=~".*(etcd|orrery).*"} > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Not all members of {{ $labels.job }} could go on with its backup.
+          description: >-
+            {{ $value }} members of {{ $labels.job }} cannot read what the leader has written: they have
+            another target or key, or none.
+
+      - alert: orreryMemberDamaged
+        expr: orrery_member_damaged{job=~".*(etcd|orrery).*"} > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: A member of {{ $labels.job }} has damaged data.
+          description: >-
+            The data of {{ $labels.instance }} of {{ $labels.job }} is damaged or differs from that of
+            others, and has not healed. Its log says where, and what it waits for.

@@ -13,6 +13,11 @@ pub fn decode(bytes: &[u8]) -> Result<String, &'static str> {
     }
 }
 
+/// A key or a token in a file, without what an editor adds around it. It need not be text.
+pub fn secret(file: &[u8]) -> Vec<u8> {
+    decode(file).as_ref().map_or(file, |text| text.as_bytes().trim_ascii()).to_vec()
+}
+
 fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, &'static str> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() {

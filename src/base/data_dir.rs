@@ -1,6 +1,7 @@
 //! A member's data directory: taken by one process, and known to belong to one member of one
 //! cluster.
 
+mod damaged;
 mod noted;
 mod recovering;
 mod restoring;
@@ -20,6 +21,7 @@ use crate::{
     types::{ClusterId, Format, Identity, MemberId},
 };
 
+pub use damaged::{count_set_aside, is_set_aside, set_aside};
 pub use noted::Noted;
 pub use recovering::given_up;
 pub use restoring::Restoring;
@@ -215,11 +217,7 @@ impl DataDir {
 
     /// `None` until [`DataDir::bind`].
     pub fn identity(&self) -> Option<Identity> {
-        let next = self.recovery().map(|recovery| recovery.cluster_id);
-        self.owner.member.map(|ids| Identity {
-            cluster: ClusterId(next.unwrap_or(ids.cluster_id)),
-            member: MemberId(ids.member_id),
-        })
+        self.owner.identity()
     }
 
     /// Durably notes which member's data this is, or checks it if it has been noted before.
@@ -253,6 +251,16 @@ impl DataDir {
         self.noted.replace(&owner)?;
         self.owner = owner;
         Ok(())
+    }
+}
+
+impl Owner {
+    fn identity(&self) -> Option<Identity> {
+        let next = self.recovering.map(|next| next.cluster_id);
+        self.member.map(|ids| Identity {
+            cluster: ClusterId(next.unwrap_or(ids.cluster_id)),
+            member: MemberId(ids.member_id),
+        })
     }
 }
 

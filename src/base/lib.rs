@@ -15,4 +15,5 @@ pub mod throughput;
 pub mod tls;
 
 pub mod characters;
+pub mod objects;
 pub mod tool;

@@ -99,7 +99,7 @@ pub struct Options {
     pub cache_bytes: usize,
 }
 
-/// Tells how much the log holds. It does not keep the log open.
+/// Tells how much the log holds, and reads it. It does not keep the log open.
 #[derive(Clone)]
 pub struct Meter(Arc<Shared>);
 
@@ -118,6 +118,26 @@ impl Meter {
     /// The same of those that hold entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.0.bytes_after(index)
+    }
+
+    /// As [`Log::entries`].
+    pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        self.0.entries(range, max_bytes)
+    }
+
+    /// Whether the log has this very entry, or has purged up to it, and has all that follows.
+    pub fn continues(&self, id: LogId) -> bool {
+        let has_it = |found: Vec<Entry>| found.first().is_some_and(|entry| entry.id == id);
+        self.0.state().purged == Some(id)
+            || self.entries(id.index..id.index + 1, 0).is_ok_and(has_it)
+    }
+
+    /// Reads every record from its file, and says what is wrong with the first that is damaged.
+    pub fn damage(&self) -> Option<String> {
+        let is_damage = |error: &io::Error| {
+            matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+        };
+        self.0.verify().err().filter(is_damage).map(|error| error.to_string())
     }
 }
 

@@ -1,7 +1,9 @@
 //! The protocol's messages, generated from `proto/`, and the one of them that is written by hand.
 
+mod cared;
 mod codec;
 mod connected;
+pub mod mark;
 mod role;
 mod shared_event;
 
@@ -51,7 +53,9 @@ pub mod command {
 include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
 /// By this path the messages of members refer to them.
-use command::{ClustersAnswer, ClustersAsked, MemberLog, UsageAsked, UsageReply};
+use command::{
+    CareAnswer, CareAsked, ClustersAnswer, ClustersAsked, MemberLog, UsageAsked, UsageReply,
+};
 
 /// What members ask of each other above Raft.
 #[expect(missing_docs, reason = "generated")]
@@ -88,5 +92,15 @@ pub mod throughput {
         Budgets, BudgetsSet, Container, Database, Limit, MinuteOfUsage, TenantUsage,
         ThroughputResponse, ThroughputShowRequest, UsageAsked, UsageReply, throughput_client,
         throughput_server,
+    };
+}
+
+/// Backups and healing: their service and their messages, which are in the same package, too.
+pub mod care {
+    pub use super::command::{
+        BackupCheckpoint, BackupEntry, BackupPart, BackupPiece, BackupStatus, CareAnswer,
+        CareAsked, CareStatusRequest, CareStatusResponse, Differs, DigestAsked, HistoryRequest,
+        HistoryResponse, JoinAnswer, JoinAsked, KeyVersion, KindSum, LeaveAsked, Mark, MemberCare,
+        MomentRequest, care_asked, care_client, care_server,
     };
 }

@@ -7,13 +7,14 @@ pub mod table;
 
 use std::{
     ffi::OsString,
+    io::IsTerminal,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
 use clap::{
-    Parser,
+    Args, Parser, ValueEnum,
     error::{ContextKind, ErrorKind},
 };
 
@@ -24,6 +25,21 @@ pub fn plain(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text.to_lowercase()
+}
+
+/// How a tool prints what it has found.
+#[derive(Debug, Args)]
+pub struct Output {
+    /// Output format.
+    #[arg(long = "output", short = 'o', global = true, default_value = "table")]
+    #[arg(alias = "write-out", short_alias = 'w', value_name = "OUTPUT")]
+    pub format: Format,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Table,
+    Json,
 }
 
 #[derive(Debug)]
@@ -86,6 +102,25 @@ pub fn find_program(named: &Path) -> Option<PathBuf> {
 /// The arguments of this process, without the program's name.
 pub fn arguments() -> impl Iterator<Item = OsString> {
     std::env::args_os().skip(1)
+}
+
+/// The variables of this process.
+pub fn variables() -> impl Iterator<Item = (OsString, OsString)> {
+    std::env::vars_os()
+}
+
+/// Asks whoever sits at the terminal whether to go on and do `what`.
+///
+/// # Errors
+/// Nobody does.
+pub fn confirm(what: &str) -> Result<bool, Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Err(failed(format!("nobody can be asked whether to {what}; give -y")));
+    }
+    eprint!("Go on? (y/n): ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).map_err(failed)?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
 /// The name that this process was called by, without the folder.

@@ -2,6 +2,7 @@
 
 mod format;
 mod key_range;
+mod kind;
 mod level;
 mod log_id;
 mod request_kind;
@@ -13,6 +14,7 @@ use std::fmt;
 
 pub use format::Format;
 pub use key_range::KeyRange;
+pub use kind::{KINDS_MAX, REGISTRY, kind_of};
 pub use level::Level;
 pub use log_id::{LogId, Vote};
 pub use request_kind::RequestKind;

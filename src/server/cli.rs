@@ -1,6 +1,7 @@
 //! The command line of a member, and of the tools that read and write its files.
 
 mod adopt;
+mod care;
 mod consistency;
 mod credentials;
 mod discovery;
@@ -8,8 +9,10 @@ mod doors;
 mod ended;
 mod etcdutl;
 mod features;
+mod healing;
 mod identity;
 mod member;
+mod new_member;
 mod ports;
 mod progress;
 mod serve;
@@ -37,6 +40,9 @@ const USAGE_EXIT: u8 = 2;
 pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     if arguments.first().is_some_and(|first| first == "snapshot") {
         return snapshot::run(arguments);
+    }
+    if arguments.first().is_some_and(|first| care::WORDS.iter().any(|word| first == word)) {
+        return care::run(arguments);
     }
     match Config::of_process(arguments) {
         Ok(Asked::Print(text)) => Ok(print(&text)),

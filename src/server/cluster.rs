@@ -61,6 +61,21 @@ impl Members {
         self.rows.iter().find(|row| row.member.id == id.0)
     }
 
+    pub fn ids(&self) -> impl Iterator<Item = MemberId> + '_ {
+        self.rows.iter().map(|row| MemberId(row.member.id))
+    }
+
+    /// Whether it is on the list, and no learner.
+    pub fn votes(&self, id: MemberId) -> bool {
+        self.get(id).is_some_and(|row| !row.member.is_learner)
+    }
+
+    /// Its id, until it has told its name.
+    pub fn name(&self, id: MemberId) -> String {
+        let name = self.get(id).map(|row| row.member.name.clone());
+        name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
+    }
+
     /// Whether the member has published itself to the cluster with this data directory.
     pub fn knows(&self, id: MemberId, incarnation: u64) -> bool {
         self.get(id).is_some_and(|row| row.incarnation == Some(incarnation))
@@ -92,8 +107,7 @@ impl Members {
 
     /// Whether the member keeps what is written, and can lead.
     pub fn is_voter_with_keys(&self, id: MemberId) -> bool {
-        let is_voter = self.get(id).is_some_and(|row| !row.member.is_learner);
-        is_voter && self.role(id) != Role::Witness
+        self.votes(id) && self.role(id) != Role::Witness
     }
 
     /// The list as clients see it.

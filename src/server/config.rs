@@ -2,6 +2,7 @@
 //! that is known to be valid. The only place that reads the environment.
 
 mod auth;
+mod care;
 pub(crate) mod check;
 mod cluster;
 mod consistency;
@@ -25,6 +26,7 @@ mod yaml;
 use std::path::PathBuf;
 
 pub use auth::{Auth, AuthToken};
+pub use care::{Care, advice, is_flag};
 pub use cluster::{ClusterState, Founding};
 pub use consistency::Defaults;
 pub use discovery::{Discovery, Domain, Endpoint, Registry, User};
@@ -38,6 +40,7 @@ pub use url::{Address, ListenUrl, Place, Url};
 pub use warning::Warning;
 
 use crate::{
+    backup::Variables,
     cluster::Labels,
     node::{CorruptionRules, TimingRules, upkeep::auto_compaction::Retention},
     settings::Settings,
@@ -73,6 +76,7 @@ pub struct Config {
     /// History that automatic compaction leaves; `None` if there is none.
     pub auto_compaction: Option<Retention>,
     pub corruption: CorruptionRules,
+    pub care: Care,
     pub features: Features,
     pub auth: Auth,
     /// The consistency of reads that do not ask for any.
@@ -116,11 +120,13 @@ impl Config {
     ) -> Result<Asked, Error> {
         let environment: Vec<_> = environment.into_iter().collect();
         let proxies = proxies::of_environment(&environment);
+        let variables = Variables::of(environment.iter().cloned());
         match raw::read(arguments, environment)? {
             raw::Asked::Help => Ok(Asked::Print(help::help())),
             raw::Asked::Version => Ok(Asked::Print(help::version())),
             raw::Asked::Serve(raw) => {
-                let (config, warnings) = check::check(raw)?;
+                let (mut config, warnings) = check::check(raw)?;
+                config.care.backup.iter_mut().for_each(|it| it.variables = variables.clone());
                 Ok(Asked::Serve(Box::new(Config { proxies, ..config }), warnings))
             }
         }

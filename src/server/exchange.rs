@@ -39,7 +39,7 @@ use base::bbolt;
 
 pub use data_dir::{LeftBehind, find};
 pub use inspect::{Status, hash_kv, status};
-pub use load::{Bump, Restored, Source, restore};
+pub use load::{Bump, Restored, Source, rehouse, restore};
 pub use membership::Membership;
 pub use received::Received;
 pub use save::save;

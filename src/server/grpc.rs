@@ -5,6 +5,7 @@
 
 mod aside;
 mod auth;
+mod care;
 mod client;
 mod cluster;
 mod clusters;
@@ -24,6 +25,7 @@ mod queue;
 mod regions;
 mod require_leader;
 mod saved;
+mod slow;
 mod stats;
 mod status;
 mod throughput;
@@ -38,7 +40,6 @@ use std::sync::Arc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 
-pub(crate) use self::gate::is_grpc;
 use self::{
     auth::Auth,
     client::Services,
@@ -61,6 +62,7 @@ pub use self::{
     metrics::{Extent, Metrics},
     who::CommonName,
 };
+pub(crate) use self::{gate::is_grpc, slow::slow_calls, who::of_call as who_calls};
 use crate::node::{Credentials, Node};
 use base::proto::{
     etcdserverpb::{
@@ -149,6 +151,7 @@ pub fn ways(
         .add_service(regions::service(node, &header, largest))
         .add_service(clusters::service(node, &header))
         .add_service(throughput::service(node, &header))
+        .add_service(care::service(node, &header))
         .add_service(LockServer::new(lock).max_decoding_message_size(largest))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);

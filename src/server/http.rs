@@ -15,6 +15,7 @@ mod places;
 mod process;
 mod serve;
 mod socket;
+mod ui;
 mod unmoved;
 mod unread;
 
@@ -58,6 +59,7 @@ pub fn router(node: &Node, grpc: &Router, metrics: Arc<Metrics>, options: Option
     let pages = metrics_router(node, metrics)
         .merge(version_page(move || status.versions()))
         .merge(debug::router(node, options.debug))
+        .merge(if node.settings.enable_ui { ui::router(node) } else { Router::new() })
         .fallback(not_found);
     let Some(bytes) = options.gateway_message_bytes_max else {
         return options.access.guard(pages, Arc::new(|| false));

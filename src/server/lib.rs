@@ -18,6 +18,8 @@ pub mod state_machine;
 pub mod watch;
 
 pub mod raft;
+
+pub mod backup;
 pub mod source;
 
 pub mod node;

@@ -5,6 +5,7 @@ pub mod transfer;
 pub mod txn;
 
 mod count;
+mod digest;
 mod edit;
 mod hash;
 mod head;
@@ -14,6 +15,8 @@ mod range;
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+use bytes::Bytes;
 
 use crate::storage::{self, Snapshot};
 use base::{
@@ -148,6 +151,12 @@ impl View {
         max_bytes: usize,
     ) -> Result<(Vec<Change>, Revision), Error> {
         history::history(&self.snapshot, self.head, ranges, from, max_bytes)
+    }
+
+    /// A page of the versions of a key before a revision, the newest first, back to the one that
+    /// was current at the floor. A deletion has only its key and revision.
+    pub fn versions(&self, key: &Bytes, before: Option<Revision>) -> Result<Vec<KeyValue>, Error> {
+        history::versions(&self.snapshot, self.head, key, before)
     }
 
     /// The version of a key that was current just before `revision`, for a watcher's prev_kv.

@@ -1,5 +1,6 @@
 //! One running member: the handles that services use, and the one place where all parts meet.
 
+pub mod care;
 mod connect;
 pub mod credentials;
 mod error;
@@ -14,6 +15,7 @@ mod state;
 mod throughput;
 pub mod upkeep;
 
+pub use care::Care;
 pub use connect::{Clusters, Passage};
 pub use credentials::{Credentials, Standing, Who};
 pub use error::Error;
@@ -61,6 +63,8 @@ pub enum Ended {
     Removed,
     /// The cluster knows it with another data directory, which has been lost or replaced.
     DataLost,
+    /// Its data is damaged, and the others can do without it until it has joined again.
+    Damaged,
     /// The cluster was recovered by force without it, and is another one now.
     LeftOut,
     /// It was told to become a cluster of its own, and must start again as one.
@@ -93,4 +97,5 @@ pub struct Node {
     pub clusters: Clusters,
     pub throughput: Throughput,
     pub formats: FormatKeeper,
+    pub care: Care,
 }

@@ -50,6 +50,7 @@ use tokio_util::task::TaskTracker;
 
 pub(crate) use answering::Answering;
 pub use applied::Applied;
+pub(crate) use apply::decode_logged;
 pub use apply::{Content, Notice, Origin, Outcome, Outlet};
 pub use force_new_cluster::{FORCED_ENTRIES, Forced, force_new_cluster};
 pub use formats::{Formats, Note};
@@ -94,6 +95,8 @@ struct Shared {
     candidacy: Candidacy,
     heard: leadership::Heard,
     silence: silence::Silence,
+    log: base::log::Meter,
+    kept: log_store::Kept,
 }
 
 /// How close to the leader's log a learner must be to become a voter, in entries: near enough that

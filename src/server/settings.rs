@@ -161,6 +161,26 @@ settings! {
         snapshot_catchup_entries: u64 = "5000",
             "Log entries kept beyond the newest droppable one, for slow members.";
     }
+    Care {
+        backup_retention_days: u64 = "7",
+            "Days back to which the backup can be restored; its newest state is always kept.";
+        backup_checkpoint_bytes: u64 = "67108864",
+            "Bytes of log between two checkpoints of the backup, at least.";
+        backup_trial_interval: Duration = "24h" or "24h",
+            "Time between two trial restores of the backup.";
+        backup_metadata_service: bool = "false",
+            "Ask the cloud's metadata service for the object store's credentials.";
+        join_replace_after: Duration = "10m",
+            "Silence after which a member gives way to one that joins in its zone; 0 for never.";
+        join_replace_interval: Duration = "1m",
+            "Least time between two replacements of a voter.";
+        digest_interval: Duration = "1s",
+            "Time between two comparisons of what has changed at the members; 0 for no comparisons.";
+        scrub_interval: Duration = "24h",
+            "Time between two readings of all files, and comparisons of all keys; 0 for never.";
+        enable_ui: bool = "false",
+            "Serve a page for people at /ui of the client URLs.";
+    }
     Unsafe {
         force_new_cluster: bool = "false",
             "Make a cluster of this member alone.";

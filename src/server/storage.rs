@@ -21,6 +21,7 @@ mod sizes;
 mod snapshot;
 mod transfer;
 mod tuning;
+mod verify;
 mod walker;
 
 #[cfg(test)]
@@ -57,6 +58,7 @@ pub(crate) use room::check_room;
 pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
+pub(crate) use verify::take_suspicion;
 
 /// Handle to the open store; clones share it.
 #[derive(Clone)]

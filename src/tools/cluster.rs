@@ -7,12 +7,12 @@ mod source;
 
 use std::{
     ffi::OsString,
-    io::{self, IsTerminal, Write},
+    io::{self, IsTerminal},
     process::ExitCode,
     time::Duration,
 };
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use tonic::{Code, transport::Channel};
 
 use base::{
@@ -21,7 +21,7 @@ use base::{
         ClustersSwitchRequest, clusters_asked::Order, clusters_client::ClustersClient,
     },
     tool::{
-        Parsed,
+        Format, Output, Parsed,
         client::{Connection, duration, of_status},
         failure::{self, Exit, Failure, failed},
         parse,
@@ -33,22 +33,14 @@ use base::{
 #[derive(Debug, Parser)]
 #[command(name = "orrery cluster", disable_help_subcommand = true)]
 struct Arguments {
-    /// Output format.
-    #[arg(long, short = 'o', global = true, default_value = "table")]
-    #[arg(alias = "write-out", short_alias = 'w')]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
 
     #[command(flatten, next_help_heading = "Reaching the Orrery")]
     connection: Connection,
 
     #[command(subcommand)]
     command: Command,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
-    Table,
-    Json,
 }
 
 #[derive(Debug, Subcommand)]
@@ -148,7 +140,7 @@ impl Arguments {
         }
         let (done, now) = (give(order)?, chrono::Utc::now().timestamp());
         let ClustersResponse { clusters, steps, .. } = &done;
-        Ok(match (self.output, &self.command) {
+        Ok(match (self.output.format, &self.command) {
             (Format::Json, Command::List) => json::list(clusters),
             (Format::Json, _) => json::one(clusters.first(), steps),
             (Format::Table, Command::List) => show::list(clusters),
@@ -233,15 +225,11 @@ async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse,
 
 /// Asks whoever sits at the terminal.
 fn confirm(steps: &[String]) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() {
-        return Err(failed("nobody can be asked whether to delete the connection; give -y"));
+    if io::stdin().is_terminal() {
+        eprintln!("{}", steps.join("\n"));
     }
-    eprint!("{}\nGo on? (y/n): ", steps.join("\n"));
-    io::stderr().flush().map_err(failed)?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).map_err(failed)?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(failed("nothing was deleted")),
+    match base::tool::confirm("delete the connection")? {
+        true => Ok(()),
+        false => Err(failed("nothing was deleted")),
     }
 }

@@ -8,7 +8,7 @@ mod show;
 use std::{ffi::OsString, path::Path, process::ExitCode, time::Duration};
 
 use anyhow::anyhow;
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 use tonic::{Code, Status};
 
 pub(crate) use self::change::Change;
@@ -18,7 +18,7 @@ use base::{
         BudgetsSet, ThroughputResponse, ThroughputShowRequest, throughput_client::ThroughputClient,
     },
     tool::{
-        Parsed,
+        Format, Output, Parsed,
         client::{Connection, duration, of_status},
         failure::{self, Exit, Failure, failed},
         parse,
@@ -33,22 +33,14 @@ const ATTEMPTS: usize = 10;
 #[derive(Debug, Parser)]
 #[command(name = "orrery throughput", disable_help_subcommand = true)]
 struct Arguments {
-    /// Output format.
-    #[arg(long, short = 'o', global = true, default_value = "table")]
-    #[arg(alias = "write-out", short_alias = 'w')]
-    output: Format,
+    #[command(flatten)]
+    output: Output,
 
     #[command(flatten, next_help_heading = "Reaching the cluster")]
     connection: Connection,
 
     #[command(subcommand)]
     command: Command,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
-    Table,
-    Json,
 }
 
 #[derive(Debug, Subcommand)]
@@ -77,7 +69,7 @@ impl Arguments {
     /// What is to be printed.
     fn run(mut self) -> Result<String, Failure> {
         output::reach(&mut self.connection, None).map_err(failed)?;
-        let (connection, format) = (&self.connection, self.output);
+        let (connection, format) = (&self.connection, self.output.format);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(failed)?.block_on(connection.within_limit(async {
             let change = match self.command {

@@ -10,12 +10,15 @@ KUBERNETES_LOAD = peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tes
 
 .PHONY: kubernetes kubernetes-storage kubernetes-integration kubernetes-up kubernetes-scenario
 .PHONY: kubernetes-scenario-small kubernetes-load kubernetes-connections kubernetes-list-and-watch
-.PHONY: kubernetes-through kubernetes-kubeadm kubernetes-migration kubernetes-regions
+.PHONY: kubernetes-through kubernetes-kubeadm kubernetes-migration kubernetes-regions kubernetes-fields
 
 # What is measured beside an etcd is not in it: load, connections, through, list-and-watch, and the large scenario.
 kubernetes: ## everything that Kubernetes' programs and tests can say of the server (half an hour)
 	$(MAKE) kubernetes-kubeadm kubernetes-migration kubernetes-storage kubernetes-integration \
 		kubernetes-scenario-small kubernetes-regions
+
+kubernetes-fields: ## write the names of the fields of Kubernetes' kinds anew, for a new release of it
+	go run -C tests ./kubernetes/fields >src/base/objects/fields.txt
 
 kubernetes-storage: ## Kubernetes' own tests of its storage, on our server (7 minutes; PACKAGES=storage/etcd3 for some)
 	tests/kubernetes/storage.sh $(TESTED_BIN) $(if $(PACKAGES),'$(PACKAGES)')

@@ -156,6 +156,27 @@ async fn a_disk_that_others_fill_is_told_of() {
 
 #[tokio::test]
 #[ignore = "long"]
+async fn a_backup_whose_target_is_gone_is_told_of() {
+    let Some(program) = program() else { return };
+    let _turn = TURN.lock().await;
+    let home = tempfile::tempdir().unwrap();
+    let (key, target) = (home.path().join("key"), home.path().join("backup"));
+    fs::write(&key, "k".repeat(32)).unwrap();
+    let mut setup = Setup::new(3);
+    setup.flags.push(format!("--backup-to=file://{}", target.display()));
+    setup.flags.push(format!("--backup-key-file={}", key.display()));
+    let cluster = setup.start().await;
+    let prometheus = Prometheus::start(&program, &cluster).await;
+    prometheus.until_only(&[]).await;
+
+    fs::rename(&target, home.path().join("away")).unwrap();
+    fs::write(&target, "no directory").unwrap();
+    assert!(put(&mut cluster.client(0).await, 0).await);
+    prometheus.until_only(&["orreryBackupBehind"]).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
 async fn leaders_that_change_often_are_told_of() {
     let Some(program) = program() else { return };
     let _turn = TURN.lock().await;

@@ -18,13 +18,17 @@ use std::{
 use super::{
     coverage::Coverage,
     lies::Lie,
-    machine::{Broken, Roles, VOTERS, WITH_A_WITNESS},
-    world::{Finding, run},
+    machine::{Broken, VOTERS, WITH_A_WITNESS},
+    world::{Finding, Report, joining, run},
 };
 
 /// A sample for every change; `make simulate` runs thousands.
 const SEEDS: u64 = 16;
 const SEEDS_WITH_A_WITNESS: u64 = 8;
+const SEEDS_WITH_A_JOIN: u64 = 8;
+
+/// What is done with a seed.
+type Run = fn(u64) -> Result<Report, Finding>;
 
 /// Lines of a run that failed that are shown; the seed shows them all.
 const LINES_SHOWN: usize = 30;
@@ -35,7 +39,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 /// Runs seeds on every core until one is wrong; coverage of all, and what was found.
-fn run_all(roles: Roles, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Finding)>) {
+fn run_all(run: Run, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Finding)>) {
     let (next, covered, findings) =
         (AtomicU64::new(from), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -47,7 +51,7 @@ fn run_all(roles: Roles, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Fin
                     if seed >= from + count {
                         return;
                     }
-                    match run(seed, roles, Broken::Not) {
+                    match run(seed) {
                         Ok(report) => covered.lock().unwrap().push(report.coverage),
                         Err(finding) => findings.lock().unwrap().push((seed, finding)),
                     }
@@ -64,28 +68,33 @@ fn show(seed: u64, finding: &Finding) {
         eprintln!("{line}");
     }
     eprintln!("seed {seed}: {}", finding.what);
-    eprintln!("again, with all that happens: make simulate SEED={seed} (and WITNESS=1)");
+    eprintln!("again, with all that happens: make simulate SEED={seed} (and WITNESS=1 or JOIN=1)");
 }
 
 #[test]
 fn three_members_under_faults_keep_every_promise() {
-    check_promises(VOTERS, SEEDS);
+    check_promises(|seed| run(seed, VOTERS, Broken::Not), SEEDS);
+}
+
+#[test]
+fn a_member_that_joins_again_under_faults_keeps_every_promise() {
+    check_promises(joining::run, SEEDS_WITH_A_JOIN);
 }
 
 #[test]
 fn a_witness_among_members_under_faults_keeps_every_promise() {
-    let total = check_promises(WITH_A_WITNESS, SEEDS_WITH_A_WITNESS);
+    let total = check_promises(|seed| run(seed, WITH_A_WITNESS, Broken::Not), SEEDS_WITH_A_WITNESS);
     assert!(total.is_none_or(|total| total.terms_lent > 0), "nobody needed the witness's log");
 }
 
 /// What all seeds have covered; nothing when a single one is run.
-fn check_promises(roles: Roles, seeds: u64) -> Option<Coverage> {
+fn check_promises(run: Run, seeds: u64) -> Option<Coverage> {
     if let Some(seed) = number("ORRERY_SIM_SEED") {
         if let Ok(filter) = env::var("ORRERY_SIM_LOG") {
             let log = tracing_subscriber::fmt().with_env_filter(filter).without_time();
             log.with_ansi(false).init();
         }
-        let (trace, end) = match run(seed, roles, Broken::Not) {
+        let (trace, end) = match run(seed) {
             Ok(report) => (report.trace, Ok(report.coverage)),
             Err(finding) => (finding.trace, Err(finding.what)),
         };
@@ -96,7 +105,7 @@ fn check_promises(roles: Roles, seeds: u64) -> Option<Coverage> {
     let count = number("ORRERY_SIM_SEEDS").unwrap_or(seeds);
     let from = number("ORRERY_SIM_FROM").unwrap_or(1);
     let begin = Instant::now();
-    let (covered, findings) = run_all(roles, from, count);
+    let (covered, findings) = run_all(run, from, count);
     for (seed, finding) in &findings {
         show(*seed, finding);
     }
@@ -137,7 +146,7 @@ fn check_replays(seeds: RangeInclusive<u64>) {
     }
 }
 
-fn trace(outcome: &Result<super::world::Report, Finding>) -> &[String] {
+fn trace(outcome: &Result<Report, Finding>) -> &[String] {
     match outcome {
         Ok(report) => &report.trace,
         Err(finding) => &finding.trace,

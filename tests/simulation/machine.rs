@@ -1,6 +1,9 @@
 //! A machine of the simulation: a disk that outlives its member, and a member that can be killed,
 //! made to stand still, and started again.
 
+#[path = "wipes.rs"]
+mod wipes;
+
 use std::{
     cell::RefCell,
     fs,
@@ -94,6 +97,7 @@ pub(crate) struct Machine {
     noted: Arc<Mutex<Format>>,
     /// What the member's cluster is, if it was told to go on without the others.
     pub recovery: Option<Recovery>,
+    pub joining: wipes::Joining,
     /// It has been made that.
     is_recovered: bool,
     random: StdRng,
@@ -155,12 +159,15 @@ impl Machine {
                 snapshot_catchup_entries: 15,
                 max_request_bytes: 1 << 20,
                 quota_backend_bytes: -1,
+                digest_interval: Duration::ZERO,
+                scrub_interval: Duration::ZERO,
                 ..Settings::default()
             },
             heartbeat: HEARTBEAT,
             program: Format::FIRST,
             noted: Arc::default(),
             recovery: None,
+            joining: wipes::Joining::default(),
             is_recovered: false,
             random,
             role,
@@ -200,7 +207,7 @@ impl Machine {
             .build()
             .unwrap();
         let shared = Arc::new(Mutex::new(Shared::default()));
-        let options = self.options(card);
+        let options = self.joining.clone().before_start(self.options(card));
         runtime.spawn(live(options, self.door.open(gone.clone()), shared.clone()));
         // Deadlines fall on whole milliseconds from here on.
         runtime.block_on(async { tokio::time::sleep(STEP).await });
@@ -223,7 +230,7 @@ impl Machine {
             Broken::Flattered(lie) => Arc::new(Flattery(card, lie)),
             _ => Arc::new(card),
         };
-        let (cluster, member) = (self.recovery.map_or(7, |it| it.cluster_id), id(self.index));
+        let (cluster, member) = (self.recovery.map_or(7, |it| it.cluster_id), self.id());
         let forced = ForceNewCluster {
             member: Some(Member { id: member.0, ..Member::default() }),
             cluster_id: cluster,
@@ -232,7 +239,7 @@ impl Machine {
         let is_forced = self.recovery.is_some() && !self.is_recovered;
         Options {
             identity: Identity { cluster: ClusterId(cluster), member },
-            incarnation: id(self.index).0,
+            incarnation: member.0,
             epoch: self.random.random(),
             name: host(self.index),
             client_urls: vec![format!("http://{}:2379", host(self.index))],
@@ -247,6 +254,7 @@ impl Machine {
             places: Vec::new(),
             corruption: CorruptionRules::default(),
             credentials: Default::default(),
+            care: self.care(),
             log: log_options(),
             files,
             state_dir: Some(self.state_dir()),
@@ -408,7 +416,12 @@ async fn want_format(node: server::node::Node, newest: Format) {
     }
 }
 
-async fn live(options: Options, requests: door::Requests, shared: Arc<Mutex<Shared>>) {
+async fn live(
+    options: impl Future<Output = Options>,
+    requests: door::Requests,
+    shared: Arc<Mutex<Shared>>,
+) {
+    let options = Box::pin(options).await;
     let newest = options.formats.newest();
     let ended = match Running::start(options).await {
         Err(error) => format!("did not start: {error}"),

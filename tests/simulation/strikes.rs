@@ -7,7 +7,7 @@ use rand::Rng;
 use super::{
     super::{
         door::Request,
-        machine::{self, Death, MEMBERS, Machine, host},
+        machine::{Death, MEMBERS, Machine, host},
         nemesis::Fault,
     },
     Action, World,
@@ -43,8 +43,8 @@ impl World {
                 let leaders = self.machines.iter().filter_map(Machine::leadership).max();
                 let Some((_, leader)) = leaders else { return };
                 self.coverage.transfers += 1;
-                let from = usize::try_from(leader.0 - 1).unwrap();
-                self.ask(from, Request::MoveLeader(machine::id(to)));
+                let from = usize::try_from(leader.0 - 1).unwrap() % MEMBERS;
+                self.ask(from, Request::MoveLeader(self.machines[to].id()));
                 if let Some(for_ms) = deaf_ms {
                     let others = (0..MEMBERS).filter(|other| *other != from);
                     self.cut(others.map(|other| (other, from)).collect(), for_ms);

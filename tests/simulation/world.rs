@@ -2,6 +2,8 @@
 
 #[path = "budgets.rs"]
 mod budgets;
+#[path = "joining.rs"]
+pub(crate) mod joining;
 #[path = "strikes.rs"]
 mod strikes;
 #[path = "upgrades.rs"]
@@ -101,6 +103,8 @@ enum Action {
     Heal(Vec<(usize, usize)>),
     Quicken((usize, usize)),
     Strike,
+    Wipe(usize),
+    Rename(usize),
 }
 
 pub(crate) struct World {
@@ -236,6 +240,8 @@ impl World {
         }
         self.leave_in_peace();
         self.upgrade_all();
+        self.until_joined()?;
+        let end_ms = self.now - FAULTS_UNTIL_MS + END_MS;
         let outcome = Arc::new(Mutex::new(None));
         let (told, shared) = (outcome.clone(), self.shared.clone());
         self.clients.spawn(async move {
@@ -244,7 +250,7 @@ impl World {
         });
         while outcome.lock().unwrap().is_none() {
             self.step()?;
-            if self.now >= END_MS {
+            if self.now >= end_ms {
                 return Err("the clients did not come to an end".to_owned());
             }
         }
@@ -289,7 +295,7 @@ impl World {
     pub(crate) fn leader(&self) -> Option<usize> {
         let leads = |index: &usize| {
             let believed = self.machines[*index].leadership();
-            believed.is_some_and(|(_, leader)| leader == machine::id(*index))
+            believed.is_some_and(|(_, leader)| leader == self.machines[*index].id())
         };
         (0..MEMBERS).find(leads)
     }
@@ -379,7 +385,7 @@ impl World {
     fn look_after(&mut self, index: usize) -> Result<(), String> {
         let (machine, history) = (&self.machines[index], &self.shared.history);
         if let Some((term, leader)) = machine.leadership()
-            && leader == machine::id(index)
+            && leader == machine.id()
         {
             // openraft tells leaders of the same term apart by their ids, so there may be several
             // in a term, but each of them only once: a vote outlives the process that gave it.
@@ -432,6 +438,8 @@ impl World {
                 self.block(&ways, false);
             }
             Action::Quicken(pair) => self.set_latency(pair, self.latency_ms),
+            Action::Wipe(index) => self.wipe(index),
+            Action::Rename(index) => self.rename(index),
             Action::Strike => {
                 let fault = self.nemesis.next(&mut self.random);
                 self.note(format!("{fault:?}"));
@@ -447,8 +455,8 @@ impl World {
         self.note("left in peace".to_owned());
         for action in std::mem::take(&mut self.agenda).into_values() {
             match action {
-                Action::Start(_) | Action::Heal(_) | Action::Quicken(_) => self.act(action),
-                Action::Strike => {}
+                Action::Strike | Action::Wipe(_) => {}
+                _ => self.act(action),
             }
         }
         self.network.set_fail_rate(0.0);

@@ -15,7 +15,7 @@ use crate::proto::region::Recovery;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Next {
     #[serde(with = "hex")]
-    cluster_id: u64,
+    pub(super) cluster_id: u64,
     /// In hex for the same reason as the ids.
     #[serde(with = "hex")]
     revision: u64,

@@ -231,6 +231,24 @@ impl Shared {
         Ok(taken.entries)
     }
 
+    /// Reads the records that are on disk now, including those whose entries are in memory.
+    pub fn verify(&self) -> io::Result<()> {
+        let (mut next, end) = (0, self.lock().outline.next_index());
+        loop {
+            let place = {
+                let inner = self.lock();
+                next = next.max(inner.outline.first);
+                if next >= end || inner.extents.find(next).is_none() {
+                    return Ok(());
+                }
+                inner.place(next, end)?
+            };
+            place.read()?;
+            next = place.extent.end();
+            std::thread::yield_now();
+        }
+    }
+
     /// Waits until there is something to do and takes all of it.
     pub async fn work(&self) -> Work {
         loop {

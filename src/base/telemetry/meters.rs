@@ -4,6 +4,7 @@
 //! `/metrics` shows it. Counting is a few additions without a lock, and sets of labels are looked
 //! up when a connection or a method comes into being, not when it is used.
 
+mod care;
 mod connected;
 mod operations;
 mod peers;
@@ -19,6 +20,7 @@ use prometheus_client::{
 };
 
 use self::{
+    care::Care,
     connected::Connected,
     operations::Operations,
     peers::{Peers, Snapshots},
@@ -49,6 +51,7 @@ pub struct Meters {
     pub timing: Timing,
     pub connected: Connected,
     pub throughput: Throughput,
+    pub care: Care,
 }
 
 impl Meters {
@@ -67,6 +70,7 @@ impl Meters {
             timing,
             connected,
             throughput,
+            care,
         } = self;
         disk.register(registry);
         keys.register(registry);
@@ -81,6 +85,7 @@ impl Meters {
         timing.register(registry);
         connected.register(registry);
         throughput.register(registry);
+        care.register(registry);
     }
 }
 

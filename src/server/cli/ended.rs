@@ -14,6 +14,8 @@ pub(super) enum Then {
     /// Told not to wait for anything more.
     EndAtOnce,
     StartAgain,
+    /// Its data is of no more use.
+    Damaged,
 }
 
 /// Says why the member has ended, and does what has to be done before it starts again.
@@ -47,10 +49,14 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
             }
             Err(error) => error!(%error, "cannot note that the member is a cluster of its own"),
         },
-        Ended::DataLost => error!(
-            "the cluster knows this member with another data directory: its data was lost, and with \
-             it what it has promised; remove the member and add it again"
-        ),
+        Ended::DataLost => {
+            error!(
+                "the cluster knows this member with another data directory: its data was lost, and \
+                 with it what it has promised; remove the member and add it again"
+            );
+            return Then::Damaged;
+        }
+        Ended::Damaged => return Then::Damaged,
         Ended::Failed(reason) => error!(reason, "the member can't go on"),
     }
     Then::End(ExitCode::FAILURE)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 
-use super::adopt;
+use super::{adopt, healing};
 use crate::{
     cluster::{Role, ids},
     config::{ClusterState, Config, Founding},
@@ -48,6 +48,10 @@ pub(super) async fn identify(
     data_dir: &DataDir,
     reach: &Reach,
 ) -> anyhow::Result<Who> {
+    if data_dir.identity().is_none() && healing::joins(config) {
+        let identity = healing::join(config, data_dir, reach).await?;
+        return Ok(Who { identity, founders: Vec::new() });
+    }
     if adopt::is_adopted(data_dir.path()) {
         let identity = match data_dir.identity() {
             Some(identity) => identity,

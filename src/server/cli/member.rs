@@ -18,7 +18,7 @@ use super::{
 use crate::{
     config::{self, Config, Place},
     grpc, http,
-    node::{Advertised, Ended, Options, Running, credentials::Options as Credentials},
+    node::{Advertised, Ended, Options, Running, care, credentials::Options as Credentials},
     raft::{Formats, Threads, Workers},
 };
 use base::{
@@ -62,11 +62,11 @@ pub(super) struct Serving {
 pub(super) async fn start(
     mut config: Config,
     mut data_dir: DataDir,
-    (tls, credentials): (Tls, Credentials),
+    (tls, credentials, care): (Tls, Credentials, care::Options),
     threads: Threads,
 ) -> anyhow::Result<Serving> {
     let ports = Ports::bind(&config).await?;
-    match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) {
+    match data_dir.identity().is_some() || adopt::is_adopted(data_dir.path()) || care.joins {
         true => discovery::ignore(&config),
         false => discovery::complete(&mut config).await?,
     }
@@ -74,7 +74,9 @@ pub(super) async fn start(
     let who = identify(&config, &data_dir, &reach).await?;
     data_dir.bind(who.identity)?;
     let options = options(&config, &data_dir, who, reach, threads)?;
-    let member = Running::start(Options { credentials, ..options }).await?;
+    let (is_intact, scratch) = (Arc::new(data_dir.is_intact()), Some(data_dir.snapshots()));
+    let care = care::Options { is_intact: Some(is_intact), scratch, ..care };
+    let member = Running::start(Options { credentials, care, ..options }).await?;
     data_dir.finish_recovery()?;
 
     let (listeners, stopping) = (TaskTracker::new(), CancellationToken::new());
@@ -195,12 +197,8 @@ fn options(
         places: vec![data_dir.path().to_owned(), data_dir.log()],
         corruption: config.corruption,
         credentials: Credentials::default(),
-        log: log::Options {
-            dir: data_dir.log(),
-            group: 0,
-            segment_bytes: LOG_SEGMENT_BYTES,
-            cache_bytes: LOG_CACHE_BYTES,
-        },
+        care: care::Options::default(),
+        log: log_options(data_dir),
         files: match config.settings.unsafe_no_fsync {
             true => Arc::new(log::UnsyncedFiles(log::OsFiles)),
             false => Arc::new(log::OsFiles),
@@ -216,6 +214,11 @@ fn options(
         formats: formats(data_dir),
         seed: rand::random(),
     })
+}
+
+pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
+    let (segment_bytes, cache_bytes) = (LOG_SEGMENT_BYTES, LOG_CACHE_BYTES);
+    log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes }
 }
 
 /// The formats that this program knows, and that it may find in its directory.

@@ -18,6 +18,7 @@ use tracing::{info, warn};
 use super::{
     adopt, credentials,
     ended::{Then, next},
+    healing::{self, Look},
     member::{self, PeerTls, Serving, Tls},
     wal_dir,
 };
@@ -26,7 +27,10 @@ use crate::{
     config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
     exchange,
     grpc::version::SERVER,
-    node::credentials::{JwtError, Options as Credentials},
+    node::{
+        care,
+        credentials::{JwtError, Options as Credentials},
+    },
     raft::Threads,
 };
 use base::{
@@ -82,17 +86,35 @@ fn start(
     // Everything that can be refused is refused before anything is written.
     let dir = &config.data_dir;
     let is_of_etcd = config.settings.adopt_etcd_data && exchange::find(dir).is_some();
-    if !DataDir::holds_member(dir) && !is_of_etcd && !adopt::is_adopted(dir) {
+    if !DataDir::holds_member(dir) && !is_of_etcd && !adopt::is_adopted(dir) && !config.care.joins()
+    {
         config.discovery.check(config.founding.state)?;
         config.founding.check(&config.name, &config.peers.advertise)?;
         config.founding.check_role(config.labels.role(), &config.discovery)?;
     }
     check_files(&config)?;
     let credentials = credentials::load(&config)?;
+    healing::options(&config)?;
     check_ports(&config)?;
     adopt::set_aside(&config)?;
+    // Reads FAILPOINTS; does nothing except in a build for tests.
+    let _failures = fail::FailScenario::setup();
+    for (name, what) in fail::list() {
+        warn!(name, what, "broken on purpose, by FAILPOINTS");
+    }
     loop {
-        match live(&config, credentials.clone(), traces.is_some())? {
+        healing::mend(&config, Look::Glance)?;
+        let then = live(&config, credentials.clone(), traces.is_some());
+        let has_failed =
+            then.as_ref().ok().is_none_or(|then| *then == Then::End(ExitCode::FAILURE));
+        if has_failed && healing::mend(&config, Look::Thorough)? {
+            continue;
+        }
+        match then? {
+            Then::Damaged if config.care.joins() => {
+                healing::set_aside(&config, "the member has found its data unfit")?
+            }
+            Then::Damaged | Then::EndAtOnce => return Ok(ExitCode::FAILURE),
             Then::End(code) => {
                 // No thread is left: whatever was being written when the stop began has its span.
                 if let Some(traces) = traces {
@@ -100,7 +122,6 @@ fn start(
                 }
                 return Ok(code);
             }
-            Then::EndAtOnce => return Ok(ExitCode::FAILURE),
             Then::StartAgain => info!("starting again as a cluster of its own"),
         }
     }
@@ -120,18 +141,18 @@ fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::R
         lock_memory().context("--memory-mlock")?;
     }
     base::tool::allow_files();
-    // Reads FAILPOINTS; does nothing except in a build for tests.
-    let _failures = fail::FailScenario::setup();
-    for (name, what) in fail::list() {
-        warn!(name, what, "broken on purpose, by FAILPOINTS");
-    }
     warn_of_danger(config);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
     let threads = Threads::default();
-    let serving = serve(config.clone(), data_dir, (tls, credentials), threads.clone());
+    let serving = serve(
+        config.clone(),
+        data_dir,
+        (tls, credentials, healing::options(config)?),
+        threads.clone(),
+    );
     let then = runtime.block_on(serving);
     drop(runtime);
     threads.join();
@@ -178,7 +199,7 @@ fn warn_of_danger(config: &Config) {
 async fn serve(
     config: Config,
     data_dir: DataDir,
-    secrets: (Tls, Credentials),
+    secrets: (Tls, Credentials, care::Options),
     threads: Threads,
 ) -> anyhow::Result<Then> {
     let mut signals = listen_to_signals().context("cannot listen to signals")?;

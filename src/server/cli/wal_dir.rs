@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use base::data_dir::DataDir;
+use base::data_dir::{DataDir, is_set_aside};
 
 /// Holds the data directory's incarnation, in hex.
 const OWNER_FILE: &str = "member";
@@ -74,8 +74,9 @@ fn made(dir: &Path) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("--wal-dir {}", dir.display()))
 }
 
+/// But for data that was set aside.
 fn is_empty(dir: &Path) -> io::Result<bool> {
-    Ok(fs::read_dir(dir)?.next().is_none())
+    Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|it| is_set_aside(&it.file_name()))))
 }
 
 /// A place that holds only this member's own mark is left by an interrupted start.

@@ -9,7 +9,7 @@ use security::{CLIENTS, Names, PEERS};
 
 use super::{
     ClusterState, Config, Discovery, Error, Features, Founding, ListenUrl, Listeners, Url, Warning,
-    auth, consistency, http, raw::RawConfig, services, timing, url,
+    auth, care, consistency, http, raw::RawConfig, services, timing, url,
 };
 use crate::{
     cluster::{Labels, Role},
@@ -25,8 +25,8 @@ const REQUEST_BYTES_MAX: usize = 1 << 30;
 /// The name of a nameless member in a cluster of one; the member then does not find itself there.
 const NAME_DEFAULT: &str = "default";
 
-pub(crate) fn check(mut raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
-    let mut warnings = std::mem::take(&mut raw.warnings);
+pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
+    let mut warnings = raw.warnings.clone();
     if raw.file.is_none() && raw.text("discovery-fallback") == "proxy" {
         return Err(Error::FallbackToProxy);
     }
@@ -61,6 +61,7 @@ pub(crate) fn check(mut raw: RawConfig) -> Result<(Config, Vec<Warning>), Error>
         settings: settings(&raw)?,
         auto_compaction: auto_compaction(&raw)?,
         corruption: services::corruption_checks(&raw)?,
+        care: care::check(&raw)?,
         features: features(&raw, &mut warnings)?,
         auth: auth::check(&raw, &mut warnings)?,
         consistency: consistency::defaults(&raw, [&clients.listen, &http.listen], &mut warnings)?,

@@ -79,6 +79,12 @@ pub enum Error {
     BadConsistency { flag: &'static str, value: String, why: String },
     #[error("--{flag} {value} is out of range: {why}")]
     OutOfRange { flag: &'static str, value: String, why: &'static str },
+    #[error(
+        "--backup-to needs --backup-key-file; make a key with `openssl rand -hex 32`, and keep a copy elsewhere"
+    )]
+    NoBackupKey,
+    #[error("--join and --force-new-cluster exclude each other")]
+    JoinForced,
     #[error("undefined auto-compaction-mode")]
     NoCompactionMode,
     #[error("unknown auto-compaction-mode {0:?}")]

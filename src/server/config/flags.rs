@@ -6,7 +6,7 @@ use Effect::{Acts, Inert};
 use Kind::{
     Bool, Choice, Choices, Count, Duration, Gates, Label, List, Number, Origins, Role, Text, Urls,
 };
-use Section::{Auth, Clustering, Features, Logging, Member, Monitoring, Security, Tracing};
+use Section::{Auth, Care, Clustering, Features, Logging, Member, Monitoring, Security, Tracing};
 
 use super::{removed::REMOVED, timing};
 pub(crate) use crate::settings::{Effect, Flag, Kind, Section};
@@ -208,4 +208,14 @@ const OWN: &[Flag] = &[
         "Zone of this member within its region."),
     flag(Clustering, "role", Role, "voter", Acts,
         "Role of this member: voter, read (serves, never votes) or witness (votes, holds no keys)."),
+    flag(Care, "backup-to", Text, "", Acts,
+        "Where the leader keeps a continuous backup: file:///DIR, s3://BUCKET/PATH, az://CONTAINER/PATH, gs://BUCKET/PATH."),
+    flag(Care, "backup-key-file", Text, "", Acts,
+        "Key that the backup is encrypted with. Without it, nothing can be restored."),
+    flag(Care, "backup-credentials-file", Text, "", Acts,
+        "The object store's keys as NAME=VALUE, if they are not in variables."),
+    flag(Care, "join", Urls, "", Acts,
+        "Peer URLs of a running cluster, which this member joins whenever it has no data, or damaged data."),
+    flag(Care, "join-token-file", Text, "", Acts,
+        "Secret that members share, by which one may join where peers have no certificates."),
 ];

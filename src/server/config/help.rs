@@ -21,6 +21,15 @@ Usage:
   orrery certs --out DIR --host NAME...
     Create an authority and certificates for members and clients.
 
+  orrery backup list | status | restore
+    See what --backup-to has made, and make a cluster of any moment in it.
+
+  orrery history KEY | diff | undo
+    Show how keys have changed, and bring back what they were.
+
+  orrery upgrade check
+    Check a running cluster before it is upgraded to this program.
+
   orrery cluster connect | list | show | cutover | rollback | delete
     Watch over a running etcd, keep a standby of it, move it here while it runs, and back.
 
@@ -50,7 +59,7 @@ Usage:
 ";
 
 /// In the order of the help, each with its heading.
-const SECTIONS: [(Section, &str); 9] = [
+const SECTIONS: [(Section, &str); 10] = [
     (Section::Member, "Member"),
     (Section::Clustering, "Clustering"),
     (Section::Security, "Security"),
@@ -59,6 +68,7 @@ const SECTIONS: [(Section, &str); 9] = [
     (Section::Logging, "Logging"),
     (Section::Tracing, "Distributed tracing"),
     (Section::Features, "Features"),
+    (Section::Care, "Backup and healing"),
     (Section::Unsafe, "Unsafe feature"),
 ];
 

@@ -233,6 +233,12 @@ impl RawConfig {
         self.set.contains_key(name)
     }
 
+    /// The names of those that are set.
+    pub(crate) fn given(&self) -> Vec<String> {
+        let removed = self.warnings.iter().filter_map(Warning::removed_flag);
+        self.set.keys().copied().chain(removed).map(str::to_owned).collect()
+    }
+
     /// The value as given, or the default.
     pub(crate) fn text(&self, name: &str) -> &str {
         match self.set.get(name) {

@@ -42,6 +42,15 @@ impl Warning {
         if matches!(self, Warning::FileLoaded(_)) { Level::Info } else { Level::Warn }
     }
 
+    /// The flag of an earlier etcd that it is about.
+    pub(super) fn removed_flag(&self) -> Option<&'static str> {
+        if let Warning::Obsolete(flag) | Warning::Renamed { from: flag, .. } = self {
+            Some(flag)
+        } else {
+            None
+        }
+    }
+
     /// The flag, variable, key or URL that it is about.
     pub fn about(&self) -> String {
         match self {

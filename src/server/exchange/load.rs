@@ -16,7 +16,10 @@ use crate::{
         transfer::{self, Stored, parse_etcd_key},
     },
     state_machine::StateMachine,
-    storage::{Batch, Storage, tables::Table},
+    storage::{
+        Batch, Rows, Storage,
+        tables::{MetaKey, Table},
+    },
 };
 use base::{
     bbolt::Database,
@@ -32,6 +35,20 @@ const BATCH_BYTES: usize = 4 << 20;
 
 /// Attached keys that are written in one batch.
 const BATCH_ATTACHMENTS: usize = 10_000;
+
+/// What a store has about its members, what they have agreed on, and whom they are connected to.
+const OF_OLD_CLUSTER: ([Table; 5], [MetaKey; 7]) = (
+    [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Alarms, Table::Connections],
+    [
+        MetaKey::ClusterVersion,
+        MetaKey::Downgrade,
+        MetaKey::Account,
+        MetaKey::Timing,
+        MetaKey::CommandFormat,
+        MetaKey::FormerClusters,
+        MetaKey::Standby,
+    ],
+);
 
 /// Where a state comes from.
 #[derive(Clone, Copy, Debug)]
@@ -83,9 +100,38 @@ pub fn restore(
     replay::replay(&mut StateMachine::open(storage.clone())?, &entries)?;
     drop(database);
     let snapshot = storage.snapshot();
+    let revision = if entries.is_empty() { head.revision } else { Head::read(&snapshot)?.revision };
+    settle(storage, snapshot.batch(), (revision, bump), restored)
+}
+
+/// Makes a store that another cluster has filled the first state of a new one, and returns its
+/// revision. What clients have stored stays, and so do users and budgets.
+pub fn rehouse(
+    storage: &Storage,
+    bump: Option<Bump>,
+    restored: &Restored,
+) -> Result<Revision, Error> {
+    let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
-    let mut revision =
-        if entries.is_empty() { head.revision } else { Head::read(&snapshot)?.revision };
+    for table in OF_OLD_CLUSTER.0 {
+        let mut rows = snapshot.cursor(table);
+        rows.seek(&[])?;
+        while let Some((key, _)) = rows.row() {
+            batch.delete(table, key);
+            rows.step()?;
+        }
+    }
+    OF_OLD_CLUSTER.1.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
+    settle(storage, batch, (Head::read(&snapshot)?.revision, bump), restored)
+}
+
+/// Adds the new cluster to a batch, and makes all durable.
+fn settle(
+    storage: &Storage,
+    mut batch: Batch<'_>,
+    (mut revision, bump): (Revision, Option<Bump>),
+    restored: &Restored,
+) -> Result<Revision, Error> {
     if let Some(bump) = bump {
         revision = raise(&mut batch, revision, bump)?;
     }

@@ -99,6 +99,7 @@ const ELECTION: &str = "v3electionpb.Election";
 const REGIONS: &str = "orrery.Regions";
 const CLUSTERS: &str = "orrery.Clusters";
 const THROUGHPUT: &str = "orrery.Throughput";
+const CARE: &str = "orrery.Care";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 pub(crate) const ALL: &[Method] = &[
@@ -171,6 +172,9 @@ pub(crate) const ALL: &[Method] = &[
     method(CLUSTERS, "Delete", Kind::Unary, CURRENT_ROOT),
     method(THROUGHPUT, "Show", Kind::Unary, CURRENT_ROOT),
     method(THROUGHPUT, "Set", Kind::Unary, CURRENT_ROOT),
+    method(CARE, "Status", Kind::Unary, ROOT),
+    method(CARE, "Moment", Kind::Unary, ROOT),
+    method(CARE, "History", Kind::Unary, CURRENT_ROOT),
     Method { learner: Learner::Serves, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },
     Method {
         learner: Learner::Serves,
@@ -211,10 +215,13 @@ mod tests {
         assert_eq!(of(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
         // Only the leader moves leadership, and it is up to date.
         let by_itself = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
-        assert_eq!(of(ROOT), by_itself);
+        assert_eq!(of(ROOT), [&by_itself[..], &["Status", "Moment"]].concat());
         let by_quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let of_clusters = ["Add", "List", "Cutover", "Rollback", "Delete"];
-        assert_eq!(of(CURRENT_ROOT), [&by_quorum[..], &of_clusters, &["Show", "Set"]].concat());
+        assert_eq!(
+            of(CURRENT_ROOT),
+            [&by_quorum[..], &of_clusters, &["Show", "Set", "History"]].concat()
+        );
         let of_keys = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch"];
         let of_leases = ["LeaseKeepAlive", "LeaseLeases", "MemberList", "Alarm"];
         let of_auth = [

@@ -76,6 +76,9 @@ impl Call {
             return;
         }
         let stats = stats();
+        if is_slow {
+            super::slow::note(self.method, took, &stats.content);
+        }
         let path = format!("/{}/{}", self.service, self.method);
         let start_time = telemetry::time_before(took);
         let remote = match self.remote {

@@ -75,6 +75,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     /// The same with a create revision and a version that are given.
     pub fn put_as(&mut self, mut kv: KeyValue, previous: Option<Version>) {
         let at = self.next();
+        kv.value = stored(kv.value);
         if previous.is_none() {
             self.batch.count(KeyChange { revision: at.main, key: kv.key.clone(), by: 1 });
         }
@@ -113,4 +114,10 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     fn put_version(&mut self, key: &[u8], row: VersionRow) {
         self.batch.put_newest(&tables::escaped(key), self.revision(), row.encode().into());
     }
+}
+
+/// In a release build always the value itself.
+fn stored(value: Bytes) -> Bytes {
+    fail::fail_point!("value-changed", value == "to be changed", |_| Bytes::from("changed"));
+    value
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Change, Error, Head};
+use super::{Change, Error, Head, Version, index};
 use crate::storage::{
     self, Rows,
     tables::{self, Table},
@@ -15,6 +15,10 @@ use base::{
 
 const PUT: u8 = b'p';
 const TOMBSTONE: u8 = b't';
+
+/// Versions of one key, and their bytes, at which a page of them ends.
+const VERSIONS_MAX: usize = 50;
+const VERSIONS_BYTES: usize = 4 << 20;
 
 /// A row of the revisions table.
 pub(super) struct Stored {
@@ -122,6 +126,31 @@ pub(super) fn history(
     Ok((changes, from.max(head.revision.next())))
 }
 
+pub(super) fn versions(
+    rows: &dyn Rows,
+    head: Head,
+    key: &Bytes,
+    before: Option<Revision>,
+) -> Result<Vec<KeyValue>, Error> {
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut at = before.map_or(Some(head.revision), Revision::previous).min(Some(head.revision));
+    while found.len() < VERSIONS_MAX
+        && bytes < VERSIONS_BYTES
+        && let Some(readable) = at.filter(|at| Some(*at) >= head.floor)
+        && let Some((main, row)) = index::newest(rows, key, readable)?
+    {
+        let kv = match Version::new(main, row) {
+            Some(version) => version.read(rows)?,
+            // Other members may have removed it already.
+            None if Some(main) < head.floor => break,
+            None => KeyValue { key: key.clone(), mod_revision: main.get(), ..KeyValue::default() },
+        };
+        (bytes, at) = (bytes + kv.value.len(), main.previous());
+        found.push(kv);
+    }
+    Ok(found)
+}
+
 /// The event in a row, if its key is in one of the ranges.
 fn event_in(
     ranges: &[KeyRange],
@@ -142,7 +171,7 @@ fn event_in(
 }
 
 /// The key of an encoded `KeyValue`, without decoding the rest: we write it as the first field.
-fn leading_key(mut message: &[u8]) -> Option<&[u8]> {
+pub(super) fn leading_key(mut message: &[u8]) -> Option<&[u8]> {
     const KEY_FIELD: u8 = 1 << 3 | 2;
     message = message.strip_prefix(&[KEY_FIELD])?;
     let length = prost::encoding::decode_varint(&mut message).ok()?;

@@ -32,7 +32,7 @@ pub struct Version {
 }
 
 impl Version {
-    fn new(main: Revision, row: VersionRow) -> Option<Version> {
+    pub(super) fn new(main: Revision, row: VersionRow) -> Option<Version> {
         match row {
             VersionRow::Put { sub, create_revision, version, lease } => {
                 Some(Version { at: SubRevision { main, sub }, create_revision, version, lease })

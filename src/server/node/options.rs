@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use crate::{
     cluster::Labels,
     node::{
-        credentials,
+        care, credentials,
         leader::{corruption::CorruptionRules, timing::TimingRules},
         upkeep::whereabouts::Advertised,
     },
@@ -40,6 +40,7 @@ pub struct Options {
     pub places: Vec<PathBuf>,
     pub corruption: CorruptionRules,
     pub credentials: credentials::Options,
+    pub care: care::Options,
     /// Where the log keeps its files, and how it accesses them.
     pub log: log::Options,
     pub files: Arc<dyn log::Files>,

@@ -26,6 +26,7 @@ pub(crate) type Call =
 pub(crate) struct Answering {
     pub(crate) incoming: Incoming,
     pub(crate) call: Call,
+    pub(crate) join: Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     /// The JSON body of `GET /version`.
     pub(crate) version: Box<dyn Fn(Versions) -> String + Send + Sync>,
@@ -68,6 +69,10 @@ impl Handler for Answering {
 
     fn members(&self) -> Vec<Member> {
         self.members.borrow().list()
+    }
+
+    fn join(&self, asked: Bytes) -> Option<BoxFuture<'static, Bytes>> {
+        Some((self.join)(asked))
     }
 
     fn started(&self) -> Vec<MemberId> {

@@ -267,7 +267,10 @@ fn watch_batch(applied: &mut state_machine::Applied) -> Option<Batch> {
     Some(Batch { revision, events: events.into_iter().map(SharedEvent::new).collect() })
 }
 
-fn decode_logged(entry: base::log::Entry, formats: &Formats) -> io::Result<state_machine::Entry> {
+pub(crate) fn decode_logged(
+    entry: base::log::Entry,
+    formats: &Formats,
+) -> io::Result<state_machine::Entry> {
     use base::log::EntryKind;
     let payload = match entry.kind {
         EntryKind::Blank => Payload::Blank,

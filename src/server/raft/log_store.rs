@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc};
 
+use arc_swap::ArcSwapOption;
 use futures::{Stream, stream};
 use openraft::{
     EntryPayload, LogState, RaftLogReader,
@@ -30,11 +31,15 @@ const READ_BYTES_MAX: usize = 1 << 20;
 /// Tells how far the state would survive a crash now.
 type Durable = Arc<dyn Fn() -> Option<LogId> + Send + Sync>;
 
+/// The entry after which the log is needed for a backup, if it is; index 0 for all of it.
+pub(super) type Kept = Arc<ArcSwapOption<LogId>>;
+
 /// The log, which may be dropped only as far as the state is durable.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: Log,
     durable: Durable,
+    pub(super) kept: Kept,
     traced: Traced,
     /// Held as long as one openraft may use this store.
     _hand: Option<TaskTrackerToken>,
@@ -42,7 +47,7 @@ pub(crate) struct LogStore {
 
 impl LogStore {
     pub(crate) fn new(log: Log, durable: Durable, traced: Traced) -> LogStore {
-        LogStore { log, durable, traced, _hand: None }
+        LogStore { log, durable, kept: Kept::default(), traced, _hand: None }
     }
 
     /// A store for one openraft, counted in `hands` as long as any part of that reads the log.
@@ -191,7 +196,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// Drops less than asked when the state is not durable that far: after a crash the log must
     /// still hold everything that the state has lost. openraft asks again with the next snapshot.
     async fn purge(&mut self, upto: LogIdOf<TypeConfig>) -> io::Result<()> {
-        let upto = log_id_from_open(&upto);
+        let mut upto = log_id_from_open(&upto);
+        // Beyond its end, a snapshot has replaced the log: what was kept would leave a gap.
+        let is_within = self.log.state().last.is_some_and(|last| upto.index <= last.index);
+        match self.kept.load().as_deref().filter(|_| is_within) {
+            Some(LogId { index: 0, .. }) => return Ok(()),
+            Some(kept) => upto = oldest(upto, *kept),
+            None => {}
+        }
         let allowed = (self.durable)().map(|durable| oldest(upto, durable));
         if let Some(allowed) = allowed
             && self.log.state().purged.is_none_or(|purged| purged.index < allowed.index)

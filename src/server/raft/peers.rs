@@ -13,6 +13,7 @@ mod error;
 mod handler;
 mod handshake;
 mod incoming;
+mod joining;
 mod pages;
 mod replication;
 mod round_trips;
@@ -41,6 +42,7 @@ pub use adopting::{Claim, Stand, fetch_claim, tell_claim};
 pub use error::{PeerError, SnapshotError};
 pub use handler::{AppendRequests, Arriving, Gate, Handler, SnapshotChunks};
 pub use handshake::{Lane, Refusal};
+pub use joining::post_join;
 pub use pages::{Cluster, FetchError, fetch_members};
 pub use replication::{AppendReceiver, AppendSender};
 

@@ -1,11 +1,14 @@
 //! Which entries of the log may go, and which members still need them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::time::Instant;
 
 use super::{Follower, Raft, pictures::KEPT_FOR};
-use base::types::MemberId;
+use base::{
+    log::Meter,
+    types::{LogId, MemberId},
+};
 
 /// Followers that lack much of the log, as they were when they were last looked at.
 #[derive(Default)]
@@ -40,6 +43,16 @@ impl Lagging {
 }
 
 impl Raft {
+    /// For reading the log.
+    pub(crate) fn log(&self) -> Meter {
+        self.0.log.clone()
+    }
+
+    /// No entry after this one is purged from now on, unless a snapshot replaces the log.
+    pub(crate) fn keep_log_after(&self, entry: Option<LogId>) {
+        self.0.kept.store(entry.map(Arc::new));
+    }
+
     /// Whether a member is being sent a snapshot. It will need the log that follows.
     pub(crate) fn is_sending_snapshot(&self) -> bool {
         self.0.pictures.are_being_sent()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Raft;
+use super::{Raft, peers::Link};
 use base::{network::PeerUrl, types::MemberId};
 
 impl Raft {
@@ -16,6 +16,14 @@ impl Raft {
     /// When the present connection to the member was made, if there is one.
     pub(crate) fn connected_since(&self, id: MemberId) -> Option<Instant> {
         self.0.peers.connected(id)
+    }
+
+    /// For how long every attempt to reach the member has failed.
+    pub(crate) fn silent_for(&self, id: MemberId) -> Duration {
+        match self.0.peers.link(id).map(|link| link.borrow().clone()) {
+            Some(Link::Down { since, .. }) => since.elapsed(),
+            Some(Link::Dialling | Link::Up { .. }) | None => Duration::ZERO,
+        }
     }
 
     /// Looks for the member there, too, while it can't be reached where it is listed.

@@ -94,11 +94,8 @@ impl Raft {
     /// The settings contradict each other, or the log or the state can't be read.
     pub async fn start(parts: Parts) -> Result<(Raft, Incoming, FirstElection), StartError> {
         let machine = StateMachine::open_telling(parts.storage.clone(), parts.in_force.clone())?;
-        let applied = Applied::default();
-        if let Some(id) = machine.position().applied {
-            applied.advance(id.index);
-        }
-        let traced = Traced::default();
+        let (applied, traced, heard) = (Applied::default(), Traced::default(), Heard::default());
+        machine.position().applied.inspect(|id| applied.advance(id.index));
         let mut applier = Applier {
             machine,
             storage: parts.storage.clone(),
@@ -120,9 +117,10 @@ impl Raft {
         parts.workers.run("apply", applying)?;
         parts.workers.run("log", parts.writer.run())?;
         let durable = parts.storage.clone();
-        let log = LogStore::new(parts.log, Arc::new(move || durable.durable()), traced.clone());
+        let (meter, durable) = (parts.log.meter(), Arc::new(move || durable.durable()));
+        let log = LogStore::new(parts.log, durable, traced.clone());
         let (leader_shown, leader) = watch::channel(None);
-        let campaigns = Arc::new(AtomicBool::new(true));
+        let (kept, campaigns) = (log.kept.clone(), Arc::new(AtomicBool::new(true)));
         let makings = Makings {
             id: parts.id,
             settings: parts.settings,
@@ -137,7 +135,6 @@ impl Raft {
         };
         let runs = Runs::new(makings, parts.timing).await?;
 
-        let heard = Heard::default();
         let (leadership_shown, leadership) = watch::channel(Leadership::default());
         let shown = leadership::Shown {
             leadership: leadership_shown,
@@ -158,6 +155,8 @@ impl Raft {
             candidacy: Candidacy::new(campaigns),
             heard: heard.clone(),
             silence: Silence::default(),
+            log: meter,
+            kept,
         }));
         let incoming = Incoming::new(raft.clone(), heard.clone(), parts.storage);
         Ok((raft, incoming, FirstElection::new(heard, parts.timing, !parts.seed)))

@@ -24,6 +24,7 @@ pub(crate) enum Section {
     Logging,
     Tracing,
     Features,
+    Care,
     Unsafe,
 }
 

@@ -14,6 +14,7 @@ use super::{
     generation::Generation,
     tables::{FORMAT, MetaKey, Table},
     tuning::Tuning,
+    verify,
 };
 use base::types::LogId;
 
@@ -172,6 +173,14 @@ impl Engine {
         Ok(Generation::of(db, families, Some(path), number))
     }
 
+    /// The same for an open generation, with a cache of its own; `None` if it has no files.
+    pub(super) fn look_anew(&self, number: u64) -> Result<Option<Generation>, Error> {
+        let Where::Directory(directory) = &self.place else { return Ok(None) };
+        directory.current()?;
+        let apart = Engine { place: Where::Memory, format: self.format, tuning: Tuning::new() };
+        apart.look(&self.options()?, directory.generation(number), number).map(Some)
+    }
+
     pub(super) fn make_current(
         &self,
         generation: &Generation,
@@ -194,6 +203,9 @@ impl Engine {
 }
 
 pub(super) fn engine_error(error: rocksdb::Error) -> Error {
+    if error.kind() == rocksdb::ErrorKind::Corruption {
+        verify::suspect();
+    }
     Error::Engine(error.to_string())
 }
 

@@ -242,7 +242,14 @@ fn own_flags(state: &State, seat: &Seat) -> Vec<String> {
     // Members in other containers come from the network's address, which no certificate has.
     let any_address = state.is_contained.then(|| "--peer-skip-client-san-verification".to_owned());
     let role = seat.role.flag().map(str::to_owned);
-    labels.into_iter().chain(default).chain(strong).chain(role).chain(any_address).collect()
+    labels
+        .into_iter()
+        .chain(default)
+        .chain(strong)
+        .chain(role)
+        .chain(any_address)
+        .chain(["--enable-ui".to_owned()])
+        .collect()
 }
 
 /// Returns when the network plays what the state says, whatever it began with.

@@ -11,11 +11,8 @@ use sha2::{Digest, Sha256};
 
 use super::mistaken;
 use crate::{
-    cli::{identity::founders, progress::Progress},
-    cluster::ids,
-    config::{ClusterState, Founding, Url},
+    cli::{new_member::NewMember, progress::Progress},
     exchange::{self, Bump, LeftBehind, Restored, Source},
-    raft,
     storage::{Place, Storage},
 };
 use base::{
@@ -25,7 +22,6 @@ use base::{
         failure::{Exit, Failure, failed},
         plain,
     },
-    types::{Identity, MemberId},
 };
 
 /// The SHA-256 at the end of a file, as etcdctl saves it.
@@ -40,9 +36,8 @@ pub(crate) struct Arguments {
     #[arg(value_name = "FILE")]
     files: Vec<String>,
 
-    /// The data directory to create.
-    #[arg(long, value_name = "DIR", default_value = "")]
-    data_dir: String,
+    #[command(flatten)]
+    member: NewMember,
 
     /// Ignored: the Raft log stays in the data directory.
     #[arg(long, value_name = "DIR", default_value = "")]
@@ -51,22 +46,6 @@ pub(crate) struct Arguments {
     /// The --wal-dir of the etcd whose data directory is restored.
     #[arg(long, value_name = "DIR")]
     source_wal_dir: Option<PathBuf>,
-
-    /// All members of the new cluster, with their peer URLs.
-    #[arg(long, value_name = "NAME=URL,...", default_value = "default=http://localhost:2380")]
-    initial_cluster: String,
-
-    /// The new cluster's token, the same for all its members.
-    #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
-    initial_cluster_token: String,
-
-    /// The URLs at which other members reach this one.
-    #[arg(long, value_name = "URL,...", default_value = "http://localhost:2380")]
-    initial_advertise_peer_urls: String,
-
-    /// This member's name.
-    #[arg(long, default_value = "default")]
-    name: String,
 
     /// Skip the integrity check, for a file that was copied from a data directory.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
@@ -99,11 +78,8 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
         let what = "--mark-compacted required if --revision-bump > 0";
         return Err(Failure::new(Exit::BadArguments, what));
     }
-    let (identity, restored) = cluster(&arguments)?;
-    let data_dir = match arguments.data_dir.as_str() {
-        "" => PathBuf::from(format!("{}.orrery", arguments.name)),
-        path => PathBuf::from(path),
-    };
+    let (identity, restored) = arguments.member.cluster()?;
+    let data_dir = arguments.member.data_dir();
     if !arguments.wal_dir.is_empty() && Path::new(&arguments.wal_dir).exists() {
         return Err(failed(format!("wal-dir {:?} exists", arguments.wal_dir)));
     }
@@ -112,7 +88,7 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
         Some(left) => mistaken::refuse_without_log(left)?,
         None => mistaken::refuse(file)?,
     }
-    let token = arguments.initial_cluster_token.as_str();
+    let token = arguments.member.initial_cluster_token.as_str();
     let restoring = Restoring::begin(&data_dir, token, identity).map_err(failed)?;
     say("restoring snapshot", file, &data_dir);
     let source = match &left {
@@ -127,28 +103,6 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     restoring.finish().map_err(failed)?;
     say("restored snapshot", file, &data_dir);
     Ok(String::new())
-}
-
-/// The member and its cluster, with the ids that etcd would compute.
-fn cluster(arguments: &Arguments) -> Result<(Identity, Restored), Failure> {
-    let token = arguments.initial_cluster_token.clone();
-    let founding = Founding::parse(&arguments.initial_cluster, ClusterState::New, token);
-    let founding = founding.map_err(failed)?;
-    let advertised = arguments.initial_advertise_peer_urls.split(',');
-    let mut advertised: Vec<Url> = advertised
-        .map(Url::parse_advertised)
-        .collect::<Result<_, _>>()
-        .map_err(|error| failed(format!("--initial-advertise-peer-urls: {error}")))?;
-    advertised.sort();
-    founding.check(&arguments.name, &advertised).map_err(failed)?;
-    let members = founders(&founding);
-    let own = members.iter().find(|member| member.name == arguments.name);
-    let own = own.ok_or_else(|| failed("--name is not in --initial-cluster"))?;
-    let voters = || members.iter().map(|member| MemberId(member.id));
-    let cluster = ids::cluster_id(voters());
-    let identity = Identity { cluster, member: MemberId(own.id) };
-    let membership = raft::founding_membership(voters());
-    Ok((identity, Restored { cluster, members: members.clone(), membership }))
 }
 
 fn left_behind(path: &str, wal: Option<PathBuf>) -> Option<LeftBehind> {

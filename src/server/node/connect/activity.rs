@@ -10,26 +10,23 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::source::{self, Link};
-use base::proto::{
-    connect::{ClusterReport, HotKey, KindOfKeys},
-    etcdserverpb::RangeRequest,
-    mvccpb::KeyValue,
+use base::{
+    proto::{
+        connect::{ClusterReport, HotKey, KindOfKeys},
+        etcdserverpb::RangeRequest,
+        mvccpb::KeyValue,
+    },
+    types::{KINDS_MAX, kind_of},
 };
 
 /// Writes are counted for between this long and twice as long.
 const PERIOD: Duration = Duration::from_secs(300);
-
-/// Kinds that are told apart; the keys of further ones count as others.
-const KINDS_MAX: usize = 200;
 
 /// Keys whose writes are counted at a time.
 const KEYS_MAX: usize = 10_000;
 
 /// Keys that are reported.
 const HOTTEST: usize = 10;
-
-/// Where Kubernetes keeps everything, with the kind as the next part of a key.
-const REGISTRY: &[u8] = b"/registry/";
 
 pub(super) struct Activity {
     earlier: Option<Counts>,
@@ -53,7 +50,7 @@ impl Activity {
     pub(super) fn add(&mut self, kv: &KeyValue, now: Instant) {
         self.turn(now);
         let Counts { kinds, writes, .. } = &mut self.latest;
-        let prefix = Some(kind(&kv.key));
+        let prefix = Some(kind_of(&kv.key));
         let prefix = prefix.filter(|it| kinds.len() < KINDS_MAX || kinds.contains_key(*it));
         // Copied, or whole responses would stay in memory with them.
         let kind = kinds.entry(Bytes::copy_from_slice(prefix.unwrap_or_default())).or_default();
@@ -124,7 +121,8 @@ pub(super) async fn count_keys(link: &Link) -> Result<BTreeMap<Bytes, i64>, sour
             *counts.entry(prefix).or_default() -= rest.count;
         }
         let Some(first) = rest.kvs.first() else { break };
-        let prefix = Bytes::copy_from_slice(if asked < KINDS_MAX { kind(&first.key) } else { b"" });
+        let prefix =
+            Bytes::copy_from_slice(if asked < KINDS_MAX { kind_of(&first.key) } else { b"" });
         *counts.entry(prefix.clone()).or_default() += rest.count;
         next.key = match prefix.split_last() {
             // A kind ends with a slash.
@@ -140,40 +138,9 @@ pub(super) async fn count_keys(link: &Link) -> Result<BTreeMap<Bytes, i64>, sour
     Ok(counts)
 }
 
-/// The first part of a key with its slash; of Kubernetes' keys, up to the resource. Empty if it has
-/// no such part.
-fn kind(key: &[u8]) -> &[u8] {
-    let part_from = |start: usize| {
-        let slash = key.get(start..)?.iter().position(|byte| *byte == b'/')?;
-        Some(&key[..=start + slash])
-    };
-    if !key.starts_with(REGISTRY) {
-        return part_from(1).unwrap_or_default();
-    }
-    let first = part_from(REGISTRY.len()).unwrap_or_default();
-    // Custom resources are below their group, whose name has a dot.
-    if first.contains(&b'.') { part_from(first.len()).unwrap_or_default() } else { first }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_kind_is_a_resource_of_kubernetes_or_the_first_part_of_a_key() {
-        for (key, expected) in [
-            ("/registry/pods/default/web", "/registry/pods/"),
-            ("/registry/example.com/widgets/default/w", "/registry/example.com/widgets/"),
-            ("/registry/health", ""),
-            ("/app/config/colour", "/app/"),
-            ("services/web", "services/"),
-            ("compact_rev_key", ""),
-            ("/", ""),
-            ("", ""),
-        ] {
-            assert_eq!(kind(key.as_bytes()), expected.as_bytes(), "{key}");
-        }
-    }
 
     fn write(activity: &mut Activity, key: String, version: i64, now: Instant) {
         activity.add(&KeyValue { key: key.into(), version, ..KeyValue::default() }, now);

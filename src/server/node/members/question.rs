@@ -7,6 +7,7 @@ use prost::Message;
 use crate::raft::{PeerError, Peers};
 use base::{
     proto::{
+        care::{CareAnswer, CareAsked},
         connect::{ClustersAnswer, ClustersAsked},
         peer::{
             Arrived, ArrivedReply, Campaign, CampaignReply, HashKv, HashKvReply, LeaseOrder,
@@ -79,6 +80,7 @@ questions!(
     VersionsAsked => Versions => Versions,
     Passed => Passed => PassedReply,
     UsageAsked => Usage => UsageReply,
+    Box<CareAsked> => Care => Box<CareAnswer>,
 );
 
 /// Those that a release may not know. Its answer is `None` then, and it has done nothing.

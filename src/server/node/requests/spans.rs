@@ -171,6 +171,7 @@ pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
         | Request::Clusters(_)
         | Request::Passed(_)
         | Request::Usage(_)
+        | Request::Care(_)
         | Request::Timing(_) => Vec::new(),
     }
 }

@@ -11,6 +11,7 @@ use tokio::{
 
 use crate::{
     node::{
+        care::Reception,
         connect::Desk,
         leader::{
             corruption, keeper::LeaseKeeper, placement::Placement, timing::Timekeeper, ways::Ways,
@@ -58,6 +59,7 @@ pub(crate) struct Answers {
     whereabouts: Whereabouts,
     desk: Desk,
     ledger: Ledger,
+    pub(super) reception: Reception,
 }
 
 impl Answers {
@@ -66,7 +68,7 @@ impl Answers {
         keeper: LeaseKeeper,
         hashes: Hashes,
         (placement, timekeeper, survivors): (Placement, Timekeeper, Survivors),
-        (programs, desk, ledger): (Programs, Desk, Ledger),
+        (programs, desk, ledger, reception): (Programs, Desk, Ledger, Reception),
     ) -> Answers {
         let proposed = Arc::new(Semaphore::new(BYTES_PROPOSED_MAX));
         let whereabouts = Whereabouts::new(&raft, &programs);
@@ -83,6 +85,7 @@ impl Answers {
             whereabouts,
             desk,
             ledger,
+            reception,
         }
     }
 
@@ -139,14 +142,7 @@ impl Answers {
                 Some(reply) => Reply::RegionLead(reply),
                 None => not_leader,
             },
-            Request::MembersSeen(_) => match self.placement.members_seen() {
-                Some(members) => Reply::MembersSeen(MembersSeenReply {
-                    members,
-                    timing: Some(self.timekeeper.in_force()),
-                    round_trip_us: self.timekeeper.longest_us(),
-                }),
-                None => not_leader,
-            },
+            Request::MembersSeen(_) => self.members_seen().map_or(not_leader, Reply::MembersSeen),
             Request::LogShared(_) => match self.placement.log_shared() {
                 Some(upto) => Reply::LogShared(LogSharedReply { upto }),
                 None => not_leader,
@@ -162,8 +158,18 @@ impl Answers {
             // A member that can't read its store has nothing that a cluster could go on with.
             Request::Log(_) => Reply::Log(self.survivors.log().unwrap_or_default()),
             Request::Usage(asked) => Reply::Usage(self.ledger.usage(asked)),
+            Request::Care(asked) => Reply::Care(self.reception.answer(from, *asked).await.into()),
             Request::Clusters(_) | Request::Passed(_) => self.desk.answer(request).await,
         }
+    }
+
+    /// `None` unless this member leads.
+    fn members_seen(&self) -> Option<MembersSeenReply> {
+        Some(MembersSeenReply {
+            members: self.placement.members_seen()?,
+            timing: Some(self.timekeeper.in_force()),
+            round_trip_us: self.timekeeper.longest_us(),
+        })
     }
 
     async fn propose(&self, propose: Propose) -> ProposeReply {
@@ -260,6 +266,7 @@ fn needs_keys(request: &Request) -> bool {
         | Request::Log(_)
         | Request::Arrived(_)
         | Request::Usage(_)
+        | Request::Care(_)
         | Request::Versions(_) => false,
     }
 }

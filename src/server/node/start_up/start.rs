@@ -222,12 +222,16 @@ fn answer_others(
     (incoming, answers, members): (Incoming, Answers, watch::Receiver<Arc<Members>>),
     options: &Options,
 ) {
-    let version = options.version.clone();
+    let (version, reception) = (options.version.clone(), answers.reception.clone());
     let handler = Arc::new(Answering {
         incoming,
         call: Box::new(move |from, request| {
             let answers = answers.clone();
             async move { answer(&answers, from, request).await }.boxed()
+        }),
+        join: Box::new(move |asked| {
+            let reception = reception.clone();
+            async move { reception.join(asked).await }.boxed()
         }),
         members,
         version: Box::new(move |versions| VersionPage::new(&version, versions).json()),

@@ -70,6 +70,11 @@ pub trait Handler: Send + Sync + 'static {
     /// For `GET /members`.
     fn members(&self) -> Vec<Member>;
 
+    /// Answers somebody who asks to join; `None` where nobody can.
+    fn join(&self, _asked: Bytes) -> Option<BoxFuture<'static, Bytes>> {
+        None
+    }
+
     /// The members that have run.
     fn started(&self) -> Vec<MemberId> {
         Vec::new()

@@ -11,6 +11,7 @@ use super::{
     Handler,
     adopting::{self, Claim, Stand},
     dial::{bounded, connect},
+    joining,
 };
 use base::{
     network::{Network, PeerUrl, Stream, Tls},
@@ -91,7 +92,10 @@ pub(super) async fn serve(
     read_head(&mut stream, &mut received).await?;
     let former = list(FORMER_HEADER, handler.former().iter().map(ToString::to_string));
     let started = list(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
-    let answer = answer(&received, |path| page(path, handler));
+    let answer = match joining::question(&received).and_then(|asked| handler.join(asked)) {
+        Some(joined) => ("200 OK", joining::page(&joined.await)),
+        None => answer(&received, |path| page(path, handler)),
+    };
     respond(stream, cluster, &(former + &started), answer).await
 }
 
@@ -180,15 +184,26 @@ pub async fn fetch_members(
     parse(&response).map_err(|reason| FetchError::Answer { url: url.clone(), reason })
 }
 
-/// The whole response. HTTP/1.0, so that its end is the end of the connection.
+/// The whole response to a GET.
 pub(super) async fn request(
     network: &dyn Network,
     tls: Option<&Tls>,
     url: &PeerUrl,
     path: &str,
 ) -> io::Result<Vec<u8>> {
+    exchange(network, tls, url, (&format!("GET {path}"), "")).await
+}
+
+/// The same for any method and path, with whole lines of headers. HTTP/1.0, so that the end of the
+/// response is the end of the connection.
+pub(super) async fn exchange(
+    network: &dyn Network,
+    tls: Option<&Tls>,
+    url: &PeerUrl,
+    (asked, headers): (&str, &str),
+) -> io::Result<Vec<u8>> {
     let mut stream = connect(network, tls, url).await?;
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", url.address);
+    let request = format!("{asked} HTTP/1.0\r\nHost: {}\r\n{headers}\r\n", url.address);
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut response = Vec::new();
@@ -224,7 +239,7 @@ impl Page<'_> {
     }
 }
 
-fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     let mut fields = head.split("\r\n").skip(1).filter_map(|line| line.split_once(':'));
     fields.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use crate::{
     node::{
         Ended, Node, Options,
+        care::{self, Care, Reception},
         connect::{self, Clusters, Desk, Passage, PassageParts},
         credentials::{self, Credentials},
         leader::{
@@ -56,12 +57,13 @@ impl Handles {
         let keeper = LeaseKeeper::new(raft.clone(), told.members.clone(), told.connections.clone());
         let placement = Placement::new(options, raft, &told.members, &told.account);
         let timekeeper = Timekeeper::new(options.timing, raft, &told.members, &placement);
-        let survivors = Survivors::new(raft, storage, &told.members, options.labels.role(), end);
+        let survivors =
+            Survivors::new(raft, storage, &told.members, options.labels.role(), end.clone());
         let programs = Programs::new(raft, &options.version, &options.formats, options.epoch);
         let ((desk, inbox), hashes) = (Desk::new(), told.hashes.clone());
         let (regions, ledger) =
             ((placement.clone(), timekeeper.clone(), survivors.clone()), Ledger::default());
-        let asked = (programs.clone(), desk, ledger.clone());
+        let asked = (programs.clone(), desk, ledger.clone(), Reception::default());
         let answers = Answers::new(raft.clone(), keeper.clone(), hashes, regions, asked);
         let leader = Leader::new(raft.clone(), answers.to_itself());
         let (members, limits) = (told.members.clone(), (options.settings, timeout, options.seed));
@@ -83,7 +85,10 @@ impl Handles {
         let priced =
             priced(options, raft, told, (&proposer, &reader), (&watch, &credentials, &formats));
         let (throughput, pricing) = Throughput::new(priced, ledger);
+        let cared = cared(options, (raft, storage), told, (&proposer, &reader), end);
+        let (care, caring) = Care::new(cared, &answers.reception);
         let node = Node {
+            care,
             throughput,
             formats,
             clusters: Clusters { raft: raft.clone(), leader: leader.clone() },
@@ -105,7 +110,7 @@ impl Handles {
             credentials,
         };
         let connected = connect::run(connected(options, raft, told, &node), inbox).boxed();
-        let serving = [proposing.boxed(), reading.boxed(), renewing.boxed(), passing];
+        let serving = [proposing.boxed(), reading.boxed(), renewing.boxed(), passing, caring];
         let work = serving.into_iter().chain([versions, connected, pricing.boxed()]).collect();
         Handles { node, keeper, answers, placement, leader, timekeeper, work }
     }
@@ -148,6 +153,31 @@ fn priced(
         formats: formats.clone(),
         members: told.members.clone(),
         budgets: told.budgets.clone(),
+    }
+}
+
+fn cared(
+    options: &Options,
+    (raft, storage): (&Raft, &Storage),
+    told: &Told,
+    (proposer, reader): (&Proposer, &Reader),
+    end: watch::Sender<Option<Ended>>,
+) -> care::Parts {
+    care::Parts {
+        options: options.care.clone(),
+        identity: options.identity,
+        incarnation: options.incarnation,
+        name: options.name.clone(),
+        labels: options.labels.clone(),
+        settings: options.settings,
+        places: options.places.clone(),
+        raft: raft.clone(),
+        storage: storage.clone(),
+        reader: reader.clone(),
+        proposer: proposer.clone(),
+        formats: options.formats.clone(),
+        members: told.members.clone(),
+        end,
     }
 }
 

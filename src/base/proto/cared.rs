@@ -1,0 +1,77 @@
+//! What members say of their care, in the words that tools and the page share.
+
+use std::fmt;
+
+use super::{
+    care::{BackupStatus, JoinAsked, KeyVersion},
+    command::Labels,
+    mark::time,
+    region::{RegionMember, Role},
+};
+use crate::types::MemberId;
+
+/// Milliseconds that a backup may be behind before that is worth a word.
+const BEHIND_MAX_MS: u64 = 10_000;
+
+impl BackupStatus {
+    /// What is wrong with it. A failure that the next attempt has made up for is not.
+    pub fn troubles(&self) -> Vec<String> {
+        let is_behind = self.behind_ms > BEHIND_MAX_MS;
+        let behind = is_behind.then(|| format!("it is {} s behind", self.behind_ms / 1000));
+        let told = |about: &str, why: &String| (!why.is_empty()).then(|| format!("{about}{why}"));
+        let all = [
+            behind,
+            told("", &self.trouble),
+            told("the last trial restore has failed: ", &self.trial_trouble),
+        ];
+        all.into_iter().flatten().chain(self.unfit.iter().cloned()).collect()
+    }
+}
+
+impl fmt::Display for KeyVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (revision, version) =
+            self.kv.as_ref().map_or((0, 0), |kv| (kv.mod_revision, kv.version));
+        write!(f, "revision {revision}")?;
+        if self.unix_ms > 0 {
+            write!(f, " of {}", time(self.unix_ms))?;
+        }
+        match version {
+            0 => f.write_str(": deleted"),
+            1 => f.write_str(": created"),
+            version => write!(f, ": version {version}"),
+        }
+    }
+}
+
+impl RegionMember {
+    /// Its id, until it has told its name.
+    pub fn shown_name(&self) -> String {
+        if self.name.is_empty() { MemberId(self.id).to_string() } else { self.name.clone() }
+    }
+
+    /// What it is to the cluster, in a word.
+    pub fn standing(&self, leader: u64) -> &'static str {
+        match self.role() {
+            _ if self.id == leader => "leader",
+            Role::Voter | Role::Witness if self.is_learner => "learner",
+            role => role.name(),
+        }
+    }
+}
+
+impl Labels {
+    /// How a member with these asks to join, without its token.
+    pub fn to_join(&self, id: MemberId, name: &str, peer_urls: Vec<String>) -> JoinAsked {
+        let Labels { region, zone, role } = self.clone();
+        JoinAsked {
+            id: id.0,
+            name: name.to_owned(),
+            peer_urls,
+            region,
+            zone,
+            role,
+            ..Default::default()
+        }
+    }
+}

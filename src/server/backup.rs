@@ -1,0 +1,76 @@
+//! A backup in an object store: what it consists of, and how a state comes out of it.
+//!
+//! ```text
+//! CLUSTER/LINE/log/FOLDER/PIECE     consecutive committed entries, and when they were applied
+//!              checkpoints/NAME     names the parts of the state at one entry
+//!              parts/NAME/NUMBER
+//!              trials/NAME          a trial restore has reached this state
+//! ```
+//!
+//! A *line* is one history without a gap. A leader goes on with the newest line if its own log has
+//! that line's last entry, and otherwise begins another. Each object is written once, under a name
+//! with its writer's term and a random number (`name.rs`). Pieces of two leaders may overlap; they
+//! agree, since they hold only what is committed.
+
+mod access;
+mod line;
+mod name;
+mod plan;
+mod prune;
+mod replay;
+mod seal;
+mod stretch;
+mod target;
+
+#[cfg(test)]
+mod tests;
+
+pub use access::{Access, Variables};
+pub use line::{Line, PIECES_UNDER_WAY, Span};
+pub use name::Name;
+pub use plan::Plan;
+pub use replay::Restoration;
+pub use stretch::{Goal, Stretch};
+pub use target::Target;
+
+use crate::{
+    mvcc::Head,
+    storage::{self, Snapshot},
+};
+use base::proto::{care::Mark, mark::now_ms};
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// Flags, or a file that they name.
+    #[error("{0}")]
+    Setting(String),
+    /// It may work again later.
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{0} is missing")]
+    Missing(String),
+    #[error("{0} is damaged")]
+    Damaged(String),
+    #[error("{0} was encrypted with another key than that of --backup-key-file")]
+    OtherKey(String),
+    #[error("{0} was written by a newer release")]
+    Newer(String),
+    /// The backup does not have what is asked for.
+    #[error("{0}")]
+    Lacks(String),
+    #[error("{0}")]
+    Storage(#[from] storage::Error),
+}
+
+impl Error {
+    /// Whether one object is of no use, whereas others may be.
+    pub fn is_loss(&self) -> bool {
+        matches!(self, Error::Missing(_) | Error::Damaged(_))
+    }
+}
+
+/// A mark for a state that a store has now; `None` before the first entry.
+pub fn mark(snapshot: &Snapshot) -> Result<Option<Mark>, storage::Error> {
+    let (revision, unix_ms) = (Head::read(snapshot)?.revision.get(), now_ms());
+    Ok(snapshot.position()?.applied.map(|id| Mark { revision, unix_ms, ..Mark::of(id) }))
+}

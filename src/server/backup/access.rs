@@ -1,0 +1,205 @@
+//! Reaching an object store by its URL, with keys from variables or a file.
+
+use std::{collections::BTreeMap, fmt, fs, path::PathBuf, sync::Arc, time::Duration};
+
+use object_store::{
+    ClientOptions, ObjectStore, RetryConfig, aws::AmazonS3Builder, azure::MicrosoftAzureBuilder,
+    gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path,
+};
+
+use super::Error;
+
+/// What the names of the clouds' variables begin with.
+const CLOUDS: [&str; 3] = ["aws_", "azure_", "google_"];
+
+/// Any of these sets is enough for its cloud; without one, its library asks the metadata service.
+const S3_KEYS: &[&[&str]] = &[
+    &["aws_access_key_id", "aws_secret_access_key"],
+    &["aws_web_identity_token_file", "aws_role_arn"],
+];
+const AZURE_KEYS: &[&[&str]] = &[
+    &["azure_storage_account_key"],
+    &["azure_storage_sas_token"],
+    &["azure_client_id", "azure_tenant_id", "azure_client_secret"],
+    &["azure_client_id", "azure_tenant_id", "azure_federated_token_file"],
+];
+const GOOGLE_KEYS: &[&[&str]] = &[
+    &["google_application_credentials"],
+    &["google_service_account"],
+    &["google_service_account_key"],
+];
+
+/// For how long the library repeats a request by itself.
+const RETRYING: Duration = Duration::from_secs(2);
+
+/// Where a backup is, and what opens it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Access {
+    pub url: String,
+    /// Without one, only names can be read.
+    pub key_file: Option<PathBuf>,
+    /// Has more variables.
+    pub credentials_file: Option<PathBuf>,
+    /// Whether the cloud's metadata service may be asked for credentials.
+    pub metadata_service: bool,
+    pub variables: Variables,
+}
+
+/// Those of the clouds, by their names in lower case.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Variables(BTreeMap<String, String>);
+
+impl Variables {
+    /// Others, and empty ones, are left out.
+    pub fn of<T: AsRef<std::ffi::OsStr>>(all: impl IntoIterator<Item = (T, T)>) -> Variables {
+        let texts = all.into_iter().filter_map(|(name, value)| {
+            Some((name.as_ref().to_str()?.to_lowercase(), value.as_ref().to_str()?.to_owned()))
+        });
+        let counts = |(name, value): &(String, String)| {
+            !value.is_empty() && CLOUDS.iter().any(|cloud| name.starts_with(cloud))
+        };
+        Variables(texts.filter(counts).collect())
+    }
+
+    /// Lines `NAME=VALUE`, as a shell, systemd and AWS' credentials file have them. Of that, only
+    /// the default profile counts.
+    fn parse(text: &str) -> Variables {
+        let mut counts = true;
+        let lines = text.lines().map(str::trim).filter(|line| {
+            counts = if line.starts_with('[') { *line == "[default]" } else { counts };
+            counts
+        });
+        Variables::of(lines.filter_map(|line| {
+            let (name, value) = line.trim_start_matches("export ").split_once('=')?;
+            Some((name.trim(), value.trim().trim_matches(['"', '\''])))
+        }))
+    }
+
+    /// Those that one cloud's library knows.
+    fn known<Key: std::str::FromStr>(&self, cloud: &str) -> impl Iterator<Item = (Key, &str)> {
+        let own = self.0.iter().filter(move |(name, _)| name.starts_with(cloud));
+        own.filter_map(|(name, value)| Some((name.parse().ok()?, value.as_str())))
+    }
+}
+
+impl fmt::Debug for Variables {
+    /// Their values are secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+impl Access {
+    /// The store, and where in it the backup is. Asks nobody yet.
+    pub(super) fn store(&self) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
+        let wrong = |why: &dyn fmt::Display| Error::Setting(format!("{}: {why}", self.url));
+        let expected = "expected file:///DIRECTORY, s3://BUCKET, az://CONTAINER or gs://BUCKET";
+        let (scheme, rest) = self.url.split_once("://").ok_or_else(|| wrong(&expected))?;
+        let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let path = Path::from_url_path(path).map_err(|error| wrong(&error))?;
+        let store = match (scheme.to_lowercase().as_str(), bucket) {
+            ("file", "" | "localhost") if !path.is_root() => {
+                let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
+                Ok(Arc::new(files) as Arc<dyn ObjectStore>)
+            }
+            (_, "") => return Err(wrong(&expected)),
+            ("s3", _) => s3(bucket, &self.variables(S3_KEYS)?),
+            ("az", _) => azure(bucket, &self.variables(AZURE_KEYS)?),
+            ("gs", _) => google(bucket, &self.variables(GOOGLE_KEYS)?),
+            _ => return Err(wrong(&expected)),
+        };
+        Ok((store.map_err(|error| wrong(&error))?, path))
+    }
+
+    /// Refused unless they have one of the sets of keys, or the metadata service may be asked.
+    fn variables(&self, keys: &[&[&str]]) -> Result<Variables, Error> {
+        let mut all = self.variables.clone();
+        if let Some(path) = &self.credentials_file {
+            let text = fs::read(path).and_then(|bytes| {
+                base::characters::decode(&bytes).map_err(|_| std::io::ErrorKind::InvalidData.into())
+            });
+            let text = text.map_err(|error| {
+                Error::Setting(format!("--backup-credentials-file {}: {error}", path.display()))
+            })?;
+            all.0.extend(Variables::parse(&text).0);
+        }
+        if self.metadata_service {
+            return Ok(all);
+        }
+        // It can choose the metadata service although there are keys.
+        all.0.retain(|name, _| !name.ends_with("credential_type"));
+        if keys.iter().any(|set| set.iter().all(|name| all.0.contains_key(*name))) {
+            return Ok(all);
+        }
+        Err(Error::Setting(format!(
+            "{}: no credentials; set {}, as a variable or in --backup-credentials-file, or allow \
+             --backup-metadata-service",
+            self.url,
+            keys[0].iter().map(|name| name.to_uppercase()).collect::<Vec<_>>().join(" and ")
+        )))
+    }
+}
+
+type Built = object_store::Result<Arc<dyn ObjectStore>>;
+
+fn s3(bucket: &str, variables: &Variables) -> Built {
+    let plain = AmazonS3Builder::new().with_client_options(client()).with_retry(retry());
+    let set = variables.known("aws_").fold(plain, |all, (key, value)| all.with_config(key, value));
+    Ok(Arc::new(set.with_bucket_name(bucket).build()?))
+}
+
+fn azure(container: &str, variables: &Variables) -> Built {
+    let plain = MicrosoftAzureBuilder::new().with_client_options(client()).with_retry(retry());
+    let set = variables.known("azure_").fold(plain, |all, (key, it)| all.with_config(key, it));
+    Ok(Arc::new(set.with_container_name(container).build()?))
+}
+
+fn google(bucket: &str, variables: &Variables) -> Built {
+    let plain = GoogleCloudStorageBuilder::new().with_client_options(client()).with_retry(retry());
+    let set = variables.known("google_").fold(plain, |all, (key, it)| all.with_config(key, it));
+    Ok(Arc::new(set.with_bucket_name(bucket).build()?))
+}
+
+/// Whoever names an endpoint without TLS means it.
+fn client() -> ClientOptions {
+    ClientOptions::new().with_allow_http(true)
+}
+
+fn retry() -> RetryConfig {
+    RetryConfig { max_retries: 3, retry_timeout: RETRYING, ..RetryConfig::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn refuses(url: &str, variables: &[(&str, &str)], words: &str) {
+        let variables = Variables::of(variables.iter().copied());
+        let refused = Access { url: url.to_owned(), variables, ..Access::default() }.store();
+        let error = refused.map(drop).unwrap_err().to_string();
+        assert!(error.contains(words), "{error}");
+    }
+
+    #[test]
+    fn without_a_whole_set_of_keys_no_store_is_made_that_would_look_for_some() {
+        refuses("s3://b/p", &[("AWS_ROLE_ARN", "r")], "set AWS_ACCESS_KEY_ID and AWS_SECRET");
+        refuses("az://c", &[("AZURE_CLIENT_SECRET", "s")], "set AZURE_STORAGE_ACCOUNT_KEY");
+        refuses("gs://b", &[("GOOGLE_SERVICE_ACCOUNT", "")], "no credentials");
+        for url in ["/backup", "file://backup/x", "file:///", "s3:///x", "ftp://a/b"] {
+            refuses(url, &[], "expected file:///DIRECTORY");
+        }
+    }
+
+    #[test]
+    fn a_file_of_credentials_is_read_as_people_write_it() {
+        let expected = Variables::of([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b=")]);
+        for text in [
+            "AWS_ACCESS_KEY_ID=a\r\nAWS_SECRET_ACCESS_KEY=b=\r\n",
+            "# AWS_REGION=x\nexport AWS_ACCESS_KEY_ID='a'\nexport AWS_SECRET_ACCESS_KEY=\"b=\"",
+            "[default]\naws_access_key_id = a\naws_secret_access_key = b=\n[o]\naws_access_key_id = c",
+        ] {
+            assert_eq!(Variables::parse(text).0, expected.0, "{text}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! One history in a backup: finding it, adding to it, and where it ends.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+
+use super::{Error, Name, Target};
+use base::{
+    proto::care::{BackupCheckpoint, BackupPart, BackupPiece, Mark},
+    types::ClusterId,
+};
+
+/// Pieces that a leader writes at a time. So many at the end of a line may be missing, or be
+/// something else than what was written.
+pub const PIECES_UNDER_WAY: usize = 8;
+
+pub(super) const LOG: &str = "log";
+pub(super) const CHECKPOINTS: &str = "checkpoints";
+pub(super) const PARTS: &str = "parts";
+pub(super) const TRIALS: &str = "trials";
+
+#[derive(Clone)]
+pub struct Line {
+    pub(super) target: Target,
+    pub cluster: ClusterId,
+    pub begun_ms: i64,
+    term: u64,
+    /// Of the member that began it. Clusters that are founded with the same flags have the same
+    /// ids and terms, but not this.
+    pub incarnation: u64,
+}
+
+/// What a line can restore, by the names of its objects.
+pub struct Span {
+    pub checkpoints: Vec<Name>,
+    pub newest: Name,
+}
+
+impl Line {
+    /// One that has no objects yet.
+    pub fn new(target: &Target, cluster: ClusterId, begun: &Mark, incarnation: u64) -> Line {
+        let (target, begun_ms, term) = (target.clone(), begun.unix_ms, begun.term);
+        Line { target, cluster, begun_ms, term, incarnation }
+    }
+
+    /// The clusters that have something in a backup.
+    pub async fn clusters(target: &Target) -> Result<Vec<ClusterId>, Error> {
+        let names = target.list("").await?;
+        let id = |name: &String| {
+            let id = ClusterId(u64::from_str_radix(name, 16).ok()?);
+            Some(id).filter(|id| *name == format!("{:016x}", id.0))
+        };
+        Ok(names.iter().filter_map(id).collect())
+    }
+
+    /// Those of a cluster, the oldest first.
+    pub async fn all(target: &Target, cluster: ClusterId) -> Result<Vec<Line>, Error> {
+        let line = |name: &String| {
+            let (begun_ms, rest) = name.split_once("-t")?;
+            let (term, incarnation) = rest.split_once('-')?;
+            let begun = Mark {
+                unix_ms: begun_ms.parse().ok()?,
+                term: term.parse().ok()?,
+                ..Mark::default()
+            };
+            Some(Line::new(target, cluster, &begun, u64::from_str_radix(incarnation, 16).ok()?))
+        };
+        let names = target.list(&format!("{:016x}", cluster.0)).await?;
+        let mut lines: Vec<Line> = names.iter().filter_map(line).collect();
+        lines.sort_by_key(|line| line.begun_ms);
+        Ok(lines)
+    }
+
+    pub fn name(&self) -> String {
+        let Line { cluster, begun_ms, term, incarnation, .. } = self;
+        format!("{:016x}/{begun_ms}-t{term}-{incarnation:016x}", cluster.0)
+    }
+
+    pub(super) fn path(&self, folder: &str, name: &Name) -> String {
+        format!("{}/{folder}/{name}", self.name())
+    }
+
+    /// What is in one of its folders, in order.
+    pub(super) async fn names(&self, folder: &str) -> Result<Vec<Name>, Error> {
+        let names = self.target.list(&format!("{}/{folder}", self.name())).await?;
+        let names: BTreeSet<Name> = names.iter().filter_map(|name| Name::parse(name)).collect();
+        Ok(names.into_iter().collect())
+    }
+
+    pub async fn checkpoints(&self) -> Result<Vec<Name>, Error> {
+        self.names(CHECKPOINTS).await
+    }
+
+    /// The name by which [`Target::get`] reads a checkpoint.
+    pub fn checkpoint_path(&self, name: &Name) -> String {
+        self.path(CHECKPOINTS, name)
+    }
+
+    pub async fn checkpoint(&self, name: &Name) -> Result<BackupCheckpoint, Error> {
+        self.target.get(&self.checkpoint_path(name)).await
+    }
+
+    pub async fn last_trial(&self) -> Result<Option<Name>, Error> {
+        Ok(self.names(TRIALS).await?.pop())
+    }
+
+    /// The pieces of a folder with their paths, in order.
+    pub(super) async fn pieces(&self, folder: &Name) -> Result<Vec<(Name, String)>, Error> {
+        let folder = format!("{LOG}/{folder}");
+        let names = self.names(&folder).await?;
+        Ok(names.into_iter().map(|name| (name, self.path(&folder, &name))).collect())
+    }
+
+    /// Takes those out of a line's last pieces that can't be read, and returns why.
+    pub(super) async fn verify_end(
+        &self,
+        pieces: &mut Vec<(Name, String)>,
+    ) -> Result<Vec<Error>, Error> {
+        let firsts: BTreeSet<u64> = pieces.iter().map(|(name, _)| name.first).collect();
+        let from = firsts.into_iter().nth_back(PIECES_UNDER_WAY - 1).unwrap_or(0);
+        let last = pieces.split_off(pieces.partition_point(|(name, _)| name.first < from));
+        let read =
+            join_all(last.iter().map(|(_, path)| self.target.get::<BackupPiece>(path))).await;
+        let mut lost = Vec::new();
+        for (piece, read) in last.into_iter().zip(read) {
+            match read {
+                Ok(_) => pieces.push(piece),
+                Err(error) if error.is_loss() => lost.push(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(lost)
+    }
+
+    /// The entry up to which it has no gap, with the last revision and time that it knows of;
+    /// `None` if it has nothing. A folder is begun only when all before it is there.
+    pub async fn end(&self) -> Result<Option<Mark>, Error> {
+        for folder in self.names(LOG).await?.iter().rev() {
+            let mut pieces = self.pieces(folder).await?;
+            self.verify_end(&mut pieces).await?;
+            if let Some((name, path)) = reach(folder.last, &pieces) {
+                let piece: BackupPiece = self.target.get(path).await?;
+                let last = piece.entries.last().ok_or_else(|| Error::Damaged(path.clone()))?;
+                return Ok(Some(Mark {
+                    term: last.term,
+                    node: last.node,
+                    index: name.last,
+                    ..name.mark()
+                }));
+            }
+        }
+        match self.checkpoints().await?.last() {
+            Some(name) => Ok(self.checkpoint(name).await?.mark),
+            None => Ok(None),
+        }
+    }
+
+    /// `None` while it has no checkpoint.
+    pub async fn span(&self) -> Result<Option<Span>, Error> {
+        let checkpoints = self.checkpoints().await?;
+        let Some(mut newest) = checkpoints.last().copied() else { return Ok(None) };
+        if let Some(folder) = self.names(LOG).await?.pop() {
+            let pieces = self.pieces(&folder).await?;
+            let last = reach(folder.last, &pieces).map_or(0, |(name, _)| name.last);
+            let names = pieces.iter().map(|(name, _)| *name).filter(|name| name.last <= last);
+            newest = names.chain([folder, newest]).max_by_key(|name| name.index).unwrap_or(newest);
+        }
+        Ok(Some(Span { checkpoints, newest }))
+    }
+
+    /// The names of the pieces that go beyond an entry.
+    pub async fn pieces_after(&self, index: u64) -> Result<Vec<Name>, Error> {
+        let pieces = self.pieces_from(index, |_| true).await?;
+        Ok(pieces.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// The same with their paths, in order, as far as folders are wanted.
+    pub(super) async fn pieces_from(
+        &self,
+        index: u64,
+        is_wanted: impl Fn(&Name) -> bool,
+    ) -> Result<Vec<(Name, String)>, Error> {
+        let folders = self.names(LOG).await?;
+        // One more: a deposed leader's may go further than that of its successor.
+        let skipped = folders.partition_point(|folder| folder.last <= index).saturating_sub(2);
+        let mut pieces = Vec::new();
+        for folder in &folders[skipped..] {
+            if folder.last <= index || is_wanted(folder) {
+                pieces.extend(self.pieces(folder).await?);
+            }
+        }
+        pieces.retain(|(name, _)| name.last > index);
+        pieces.sort();
+        Ok(pieces)
+    }
+
+    pub async fn put_piece(
+        &self,
+        (folder, name): (&Name, &Name),
+        piece: BackupPiece,
+    ) -> Result<(), Error> {
+        self.target.put(&format!("{}/{name}", self.path(LOG, folder)), piece).await
+    }
+
+    /// `of` is the name of a checkpoint to come. Returns the part's path.
+    pub async fn put_part(
+        &self,
+        (of, number): (&Name, usize),
+        part: BackupPart,
+    ) -> Result<String, Error> {
+        let path = format!("{}/{number:06}-{}", self.path(PARTS, of), rand::random::<u32>());
+        self.target.put(&path, part).await.map(|()| path)
+    }
+
+    /// Deletes the parts of a checkpoint that is given up.
+    pub async fn give_up(&self, of: &Name) -> Result<(), Error> {
+        self.target.clear(&self.path(PARTS, of)).await
+    }
+
+    pub async fn put_checkpoint(
+        &self,
+        name: &Name,
+        checkpoint: BackupCheckpoint,
+    ) -> Result<(), Error> {
+        self.target.put(&self.checkpoint_path(name), checkpoint).await
+    }
+
+    pub async fn put_trial(&self, name: &Name) -> Result<(), Error> {
+        self.target.put(&self.path(TRIALS, name), name.mark()).await
+    }
+}
+
+/// The piece that goes furthest without a gap after an entry; `pieces` are in order.
+pub(super) fn reach(mut index: u64, pieces: &[(Name, String)]) -> Option<&(Name, String)> {
+    let mut furthest = None;
+    for piece in pieces {
+        if piece.0.first <= index + 1 && piece.0.last > index {
+            (index, furthest) = (piece.0.last, Some(piece));
+        }
+    }
+    furthest
+}

@@ -1,0 +1,69 @@
+//! The names of objects. They say enough that a restore can be planned by listing them.
+
+use std::fmt;
+
+use base::proto::care::Mark;
+
+/// Of a piece, a folder of pieces, a checkpoint or a trial. They sort by their entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    /// The entries of a piece. The others begin after their mark, and have none.
+    pub first: u64,
+    pub last: u64,
+    /// In which its writer has led.
+    pub term: u64,
+    /// The newest mark up to the last entry.
+    pub index: u64,
+    pub revision: i64,
+    pub unix_ms: i64,
+    pub bytes: u64,
+    random: u32,
+}
+
+impl Name {
+    /// A new one for what stands at a mark.
+    pub fn at(mark: &Mark, term: u64) -> Name {
+        let Mark { index, revision, unix_ms, .. } = *mark;
+        let (first, last, random) = (index + 1, index, rand::random());
+        Name { first, last, term, index, revision, unix_ms, bytes: 0, random }
+    }
+
+    /// A new one for the same content, with these entries and bytes.
+    pub fn with(self, (first, last): (u64, u64), bytes: u64) -> Name {
+        Name { first, last, bytes, random: rand::random(), ..self }
+    }
+
+    /// Without the term and the leader of its entry.
+    pub fn mark(&self) -> Mark {
+        Mark {
+            index: self.index,
+            revision: self.revision,
+            unix_ms: self.unix_ms,
+            ..Mark::default()
+        }
+    }
+
+    /// `None` for what somebody else has put there.
+    pub(super) fn parse(text: &str) -> Option<Name> {
+        let mut parts = text.split('-');
+        let mut next = |letter: &str| parts.next()?.strip_prefix(letter)?.parse::<u64>().ok();
+        let name = Name {
+            first: next("")?,
+            last: next("")?,
+            term: next("t")?,
+            index: next("i")?,
+            revision: next("r")?.try_into().ok()?,
+            unix_ms: next("m")?.try_into().ok()?,
+            bytes: next("b")?,
+            random: next("")?.try_into().ok()?,
+        };
+        Some(name).filter(|name| name.to_string() == text)
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Name { first, last, term, index, revision, unix_ms, bytes, random } = self;
+        write!(f, "{first:020}-{last}-t{term}-i{index}-r{revision}-m{unix_ms}-b{bytes}-{random}")
+    }
+}

@@ -1,0 +1,175 @@
+//! The tools for a bad day, and for the day before: `backup`, `history`, `diff`, `undo`, `upgrade`.
+
+mod backup;
+mod diff;
+mod history;
+mod past;
+mod restore;
+mod undo;
+mod upgrade;
+
+use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+
+use chrono::DateTime;
+use clap::{Args, Parser, Subcommand};
+
+use crate::backup::{Access, Goal, Target, Variables};
+use base::{
+    proto::mark::now_ms,
+    tool::{
+        self, Parsed,
+        client::duration,
+        failure::{self, Failure, failed},
+    },
+    types::ClusterId,
+};
+
+pub(super) const WORDS: [&str; 5] = ["backup", "history", "diff", "undo", "upgrade"];
+
+#[derive(Debug, Parser)]
+#[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
+enum Command {
+    /// See what a backup has and how it is doing, and make a cluster of it.
+    #[command(subcommand, disable_help_subcommand = true)]
+    Backup(Backups),
+    /// Show how a key has changed.
+    History(history::Arguments),
+    /// Show what has changed between two moments.
+    Diff(diff::Arguments),
+    /// Write the values of an earlier moment as new ones, after showing what that would do.
+    Undo(undo::Arguments),
+    /// Prepare an upgrade to this program.
+    #[command(subcommand, disable_help_subcommand = true)]
+    Upgrade(Upgrades),
+}
+
+#[derive(Debug, Subcommand)]
+enum Backups {
+    /// List the times and revisions that can be restored. Needs neither the key nor the cluster.
+    List(backup::List),
+    /// Ask a running cluster how far behind its backup is; exit status 1 if something is wrong.
+    Status(backup::Status),
+    /// Make the data directory of a member of a new cluster, or a snapshot for etcd.
+    Restore(restore::Arguments),
+}
+
+#[derive(Debug, Subcommand)]
+enum Upgrades {
+    /// Check a running cluster, and show the order of its members and the way back; exit status 1
+    /// if something is in the way.
+    Check(upgrade::Arguments),
+}
+
+/// Where a backup is. The variables are those of a member.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "The backup")]
+struct Backup {
+    /// What members have as --backup-to.
+    #[arg(long, value_name = "URL", env = "ETCD_BACKUP_TO", alias = "backup-to")]
+    backup: Option<String>,
+
+    /// The key that it is encrypted with.
+    #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_KEY_FILE")]
+    backup_key_file: Option<PathBuf>,
+
+    /// The object store's keys, as NAME=VALUE, if they are not in variables.
+    #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_CREDENTIALS_FILE")]
+    backup_credentials_file: Option<PathBuf>,
+
+    /// Ask the cloud's metadata service for credentials.
+    #[arg(long, env = "ETCD_BACKUP_METADATA_SERVICE", value_parser = clap::builder::BoolishValueParser::new())]
+    backup_metadata_service: bool,
+
+    /// The cluster, if the backup has several; see `orrery backup list`.
+    #[arg(long, value_name = "ID", value_parser = cluster_id)]
+    cluster: Option<ClusterId>,
+}
+
+/// `arguments` begin with one of [`WORDS`].
+pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::end(tool::parse::<Command>(arguments).and_then(|parsed| match parsed {
+        Parsed::Print(text) => Ok(text),
+        Parsed::Run(command) => {
+            tokio::runtime::Runtime::new().map_err(failed)?.block_on(command.run())
+        }
+    }))
+}
+
+impl Command {
+    /// What is left to be printed.
+    async fn run(self) -> Result<String, Failure> {
+        match self {
+            Command::Backup(Backups::List(it)) => it.run().await,
+            Command::Backup(Backups::Status(it)) => it.run().await,
+            Command::Backup(Backups::Restore(it)) => Box::pin(it.run()).await,
+            Command::History(it) => Box::pin(it.run()).await,
+            Command::Diff(it) => Box::pin(it.run()).await,
+            Command::Undo(it) => Box::pin(it.run()).await,
+            Command::Upgrade(Upgrades::Check(it)) => it.run().await,
+        }
+    }
+}
+
+impl Backup {
+    /// `why` is said if none is named.
+    fn open(&self, why: &str) -> Result<Target, Failure> {
+        let url =
+            self.backup.clone().ok_or_else(|| failed(format!("{why}; name one with --backup")))?;
+        let access = Access {
+            url,
+            key_file: self.backup_key_file.clone(),
+            credentials_file: self.backup_credentials_file.clone(),
+            metadata_service: self.backup_metadata_service,
+            variables: Variables::of(tool::variables()),
+        };
+        Target::open(&access).map_err(failed)
+    }
+}
+
+fn cluster_id(text: &str) -> Result<ClusterId, String> {
+    u64::from_str_radix(text, 16)
+        .map(ClusterId)
+        .map_err(|_| "expected hexadecimal digits".to_owned())
+}
+
+/// A revision, a time, or how long ago.
+fn moment(text: &str) -> Result<Goal, String> {
+    if let Ok(revision @ 1..) = text.parse() {
+        return Ok(Goal::Revision(revision));
+    }
+    if let Ok(ago) = duration(text.trim_end_matches(" ago")) {
+        return Ok(Goal::Time(
+            now_ms().saturating_sub(ago.as_millis().try_into().unwrap_or(i64::MAX)),
+        ));
+    }
+    let expected = "expected a revision, a time with its zone such as 2026-12-20T14:03:07Z, or how long ago, such as 10m";
+    let time = DateTime::parse_from_rfc3339(text).map_err(|_| expected)?;
+    Ok(Goal::Time(time.timestamp_millis()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_arguments_of_a_command_have_one_name() {
+        <Command as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
+    fn a_moment_is_a_revision_or_a_time_that_is_the_same_everywhere() {
+        assert_eq!(moment("17"), Ok(Goal::Revision(17)));
+        for text in
+            ["1970-01-01T00:01:00Z", "1970-01-01 02:01:00+02:00", "1970-01-01t00:01:00.000z"]
+        {
+            assert_eq!(moment(text), Ok(Goal::Time(60_000)), "{text}");
+        }
+        let before = now_ms() - 600_000;
+        assert!(
+            matches!(moment("10m ago"), Ok(Goal::Time(it)) if (before..=now_ms() - 600_000).contains(&it))
+        );
+        for text in ["0", "-5", "1970-01-01T00:01:00", "yesterday", ""] {
+            assert!(moment(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! `orrery history`: the versions of one key, each by what it has changed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use clap::Args;
+use tonic::Code;
+
+use super::{
+    Backup,
+    diff::difference,
+    moment,
+    past::{Cluster, Restored, State},
+};
+use crate::{
+    backup::{self, Goal, Stretch},
+    state_machine::Applied,
+};
+use base::{
+    objects,
+    proto::{
+        care::{HistoryRequest, KeyVersion},
+        etcdserverpb::RangeRequest,
+    },
+    tool::{
+        client::{Connection, of_status},
+        failure::{Failure, failed},
+    },
+};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    // `--key` is that of the client's certificate.
+    #[arg(id = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    key: String,
+
+    /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m. What is
+    /// compacted comes from the backup [default: as far back as the cluster itself has it].
+    #[arg(long, value_name = "MOMENT", value_parser = moment)]
+    since: Option<Goal>,
+
+    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    connection: Connection,
+
+    #[command(flatten)]
+    backup: Backup,
+}
+
+/// By revision.
+type Versions = BTreeMap<i64, KeyVersion>;
+
+impl Arguments {
+    pub(super) async fn run(self) -> Result<String, Failure> {
+        let (cluster, key) = (Cluster::reach(&self.connection).await?, Bytes::from(self.key));
+        let (mut versions, floor) = here(&cluster, &key).await?;
+        let mut text = String::new();
+        if let Some(since) = self.since {
+            let then = cluster.state(since, &self.backup).await?;
+            let current = then
+                .range(RangeRequest { key: key.clone(), ..Default::default() })
+                .await?
+                .kvs
+                .pop();
+            let first = current.as_ref().map_or(then.revision() + 1, |kv| kv.mod_revision);
+            versions = versions.split_off(&first);
+            versions.extend(
+                current
+                    .filter(|_| !versions.contains_key(&first))
+                    .map(|kv| (first, KeyVersion { kv: Some(kv), unix_ms: 0 })),
+            );
+            if let State::Restored(restored) = then {
+                versions.extend(replayed(&restored, &key, floor).await.map_err(failed)?);
+            }
+        } else if floor > 0 {
+            text = format!(
+                "What was replaced or deleted before revision {floor} is compacted; --since reads it from a backup.\n"
+            );
+        }
+        if versions.is_empty() {
+            return Ok(text + &format!("{} has no versions.\n", objects::key(&key)));
+        }
+        let mut before = None;
+        for version in versions.values() {
+            let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
+            text += &format!("{version}\n");
+            if kv.is_some() {
+                text += &difference(before, kv);
+            }
+            before = kv;
+        }
+        Ok(text)
+    }
+}
+
+/// What the cluster has, and its compaction floor.
+async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure> {
+    let mut versions = Versions::new();
+    loop {
+        let before = versions.first_key_value().map_or(0, |(revision, _)| *revision);
+        let page = cluster.care().history(HistoryRequest { key: key.clone(), before }).await;
+        let page = page.map_err(|status| match status.code() {
+            Code::Unimplemented => {
+                failed("--endpoints must name an Orrery of a release that tells histories")
+            }
+            _ => of_status(status),
+        })?;
+        let page = page.into_inner();
+        if page.versions.is_empty() {
+            return Ok((versions, page.compact_revision));
+        }
+        let revision = |version: &KeyVersion| version.kv.as_ref().map_or(1, |kv| kv.mod_revision);
+        versions.extend(page.versions.into_iter().map(|version| (revision(&version), version)));
+    }
+}
+
+/// The versions between a restored state and the floor.
+async fn replayed(restored: &Restored, key: &Bytes, floor: i64) -> Result<Versions, backup::Error> {
+    let (line, mut versions) = (restored.plan.line(), Versions::new());
+    let from = backup::mark(restored.view.snapshot())?.unwrap_or_default();
+    let stretch = Stretch::find(line, from, Goal::Revision(floor.max(from.revision))).await?;
+    let mut seen = |applied: &Applied, unix_ms| {
+        let changed = applied.events.iter().filter_map(|event| event.kv.as_ref());
+        for kv in changed.filter(|kv| kv.key == key) {
+            versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv.clone()), unix_ms });
+        }
+    };
+    restored.restoration.replay(&stretch, &mut |_| (), &mut seen).await?;
+    Ok(versions)
+}

@@ -1,0 +1,44 @@
+//! The Care service.
+
+use tonic::{Request, Response, Status, async_trait};
+
+use crate::{
+    grpc::header::Header,
+    node::{self, Freshness, Node},
+};
+use base::proto::care::{
+    CareStatusRequest, CareStatusResponse, HistoryRequest, HistoryResponse, Mark, MomentRequest,
+    care_server::{self, CareServer},
+};
+
+pub(crate) struct Care {
+    care: node::Care,
+    header: Header,
+}
+
+pub(crate) fn service(node: &Node, header: &Header) -> CareServer<Care> {
+    let service = Care { care: node.care.clone(), header: header.clone() };
+    CareServer::new(service).max_decoding_message_size(node.settings.message_bytes_max())
+}
+
+#[async_trait]
+impl care_server::Care for Care {
+    async fn status(
+        &self,
+        _: Request<CareStatusRequest>,
+    ) -> Result<Response<CareStatusResponse>, Status> {
+        let (members, header) = (self.care.status().await, self.header.now().await?);
+        Ok(Response::new(CareStatusResponse { header, members }))
+    }
+
+    async fn moment(&self, request: Request<MomentRequest>) -> Result<Response<Mark>, Status> {
+        Ok(Response::new(self.care.moment(request.get_ref().unix_ms).await.unwrap_or_default()))
+    }
+
+    async fn history(
+        &self,
+        request: Request<HistoryRequest>,
+    ) -> Result<Response<HistoryResponse>, Status> {
+        Ok(Response::new(self.care.history(request.into_inner(), Freshness::Linearizable).await?))
+    }
+}

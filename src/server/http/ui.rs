@@ -1,0 +1,99 @@
+//! `/ui`: one page that shows whether all is well, and one with the history of a key. They have no
+//! scripts, fetch nothing, and change nothing. While authentication is enabled they are for root.
+
+mod findings;
+mod history;
+mod html;
+mod overview;
+
+use axum::{
+    Router,
+    extract::{Query, Request, State},
+    http::{StatusCode, header},
+    middleware::{self, Next},
+    response::{Html, IntoResponse, Redirect, Response},
+    routing::any,
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde::Deserialize;
+
+use crate::{
+    grpc::who_calls,
+    http::{pages, text},
+    node::{Error, Freshness, Node},
+};
+use base::proto::care::HistoryRequest;
+
+/// Nothing but the page's own style, whatever a key or a value says.
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'self'; frame-ancestors 'none'";
+
+pub(super) fn router(node: &Node) -> Router {
+    let router = Router::new()
+        .route("/ui", any(overview))
+        .route("/ui/", any(async || Redirect::permanent("/ui")))
+        .route("/ui/history", any(history))
+        .route_layer(middleware::from_fn_with_state(node.clone(), for_root));
+    pages(router.with_state(node.clone()))
+}
+
+/// By a certificate or a token as in a call, or by the password that a browser asks for.
+async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Response {
+    let who = who_calls(request.headers(), request.extensions());
+    let basic =
+        who.token.as_deref().and_then(|it| STANDARD.decode(it.strip_prefix("Basic ")?).ok());
+    let login = String::from_utf8(basic.unwrap_or_default()).unwrap_or_default();
+    let (name, password) = login.split_once(':').unwrap_or_default();
+    let mut response = match node.credentials.require_root(&who, name, password).await {
+        Ok(()) => next.run(request).await,
+        Err(_) => {
+            let refusal = text(
+                StatusCode::UNAUTHORIZED,
+                "This page is for users with the role root.\n".to_owned(),
+            );
+            ([(header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#)], refusal)
+                .into_response()
+        }
+    };
+    for (name, value) in
+        [(header::CONTENT_SECURITY_POLICY, POLICY), (header::CACHE_CONTROL, "no-store")]
+    {
+        response.headers_mut().insert(name, header::HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn overview(State(node): State<Node>) -> Response {
+    let found = tokio::try_join!(node.regions.show(), node.care.overview());
+    answer(found.map(|(regions, care)| {
+        overview::page(&overview::Found {
+            status: node.status.now(),
+            identity: node.identity,
+            regions,
+            care,
+        })
+    }))
+}
+
+#[derive(Deserialize)]
+struct Asked {
+    #[serde(default)]
+    key: String,
+    #[serde(default)]
+    before: i64,
+}
+
+async fn history(State(node): State<Node>, Query(Asked { key, before }): Query<Asked>) -> Response {
+    if key.is_empty() {
+        return answer(Ok(history::page(&key, None)));
+    }
+    let asked = HistoryRequest { key: key.clone().into(), before };
+    let found = node.care.history(asked, Freshness::Any).await;
+    answer(found.map(|found| history::page(&key, Some(&found))))
+}
+
+fn answer(page: Result<String, Error>) -> Response {
+    match page {
+        Ok(page) => Html(page).into_response(),
+        Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+    }
+}

@@ -1,0 +1,198 @@
+//! The page itself: the verdict, and a card for each thing that it rests on.
+
+use std::time::Duration;
+
+use indicatif::{HumanBytes, HumanCount};
+
+use super::{
+    findings::{Grade, LAG_MAX, findings},
+    html::{self, card, escaped, key_link},
+};
+use crate::{
+    grpc::slow_calls,
+    node::{Status, care::Overview},
+};
+use base::{
+    objects,
+    proto::{
+        care::Mark,
+        mark::now_ms,
+        region::{RegionMember, RegionsShowResponse},
+    },
+    types::Identity,
+};
+
+/// Seconds after which a browser loads it again.
+const REFRESH: u32 = 5;
+
+const KINDS_SHOWN: usize = 12;
+
+pub(super) struct Found {
+    pub(super) identity: Identity,
+    pub(super) status: Status,
+    pub(super) regions: RegionsShowResponse,
+    pub(super) care: Overview,
+}
+
+pub(super) fn page(found: &Found) -> String {
+    let findings = findings(found);
+    let (class, heading) = findings.first().map_or(Grade::Good, |(grade, _)| *grade).words();
+    let name = |id| {
+        found.regions.members.iter().find(|it| it.id == id).map(|it| escaped(&it.shown_name()))
+    };
+    let reasons = match findings
+        .iter()
+        .map(|(_, text)| format!("<li>{}", escaped(text)))
+        .collect::<String>()
+        .as_str()
+    {
+        "" => format!(
+            "<p>{} leads, every member is in step, and there is no alarm.</p>",
+            name(found.regions.leader).unwrap_or_default()
+        ),
+        items => format!("<ul>{items}</ul>"),
+    };
+    let body = format!(
+        r#"<header><span>Orrery</span><span>cluster {}, seen from {}</span><a href="/ui/history">History of a key</a></header>
+<section id="verdict" class="{class}"><h1>{heading}</h1>{reasons}</section><main>{}</main>"#,
+        found.identity.cluster,
+        name(found.identity.member.0).unwrap_or_default(),
+        [members(found), backup(found), store(found), kinds(found), hot_keys(found), slow()]
+            .concat()
+    );
+    html::page(heading, Some(REFRESH), &body)
+}
+
+fn members(Found { regions, .. }: &Found) -> String {
+    let mut members: Vec<_> = regions.members.iter().collect();
+    members.sort_by_key(|it| (&it.region, &it.name));
+    let row = |it: &RegionMember| {
+        let (class, state) = match (regions.leader_answered, it.connected, it.lag) {
+            (false, ..) => ("", "unknown".to_owned()),
+            (_, false, _) => ("bad", "away".to_owned()),
+            (_, _, 0) => ("good", "0".to_owned()),
+            (_, _, lag) => {
+                (if lag > LAG_MAX { "warn" } else { "good" }, HumanCount(lag).to_string())
+            }
+        };
+        let place = escaped([&it.region, " ", &it.zone].concat().trim());
+        let standing = it.standing(regions.leader);
+        let standing = if it.id == regions.leader {
+            format!("<b>{standing}</b>")
+        } else {
+            standing.to_owned()
+        };
+        [
+            format!("{}<small>{place}</small>", escaped(&it.shown_name())),
+            standing,
+            format!(r#"<span class="{class}">{state}</span>"#),
+        ]
+    };
+    card(
+        ("Members", "None are known yet."),
+        ["name, region", "role", "entries behind"],
+        members.into_iter().map(row),
+    )
+}
+
+fn backup(Found { care, .. }: &Found) -> String {
+    let found = care.members.iter().find_map(|it| Some((&it.backup_to, it.backup.as_ref()?)));
+    let at = |mark: Option<Mark>| {
+        mark.map_or("none yet".to_owned(), |it| {
+            format!("revision {}, {}", it.revision, ago(it.unix_ms))
+        })
+    };
+    let rows = found.into_iter().flat_map(|(to, it)| {
+        [
+            ("Target", format!("<span>{}</span>", escaped(to))),
+            ("Behind", format!("{:.1} s", Duration::from_millis(it.behind_ms).as_secs_f64())),
+            ("Restorable", at(it.shipped)),
+            ("Checkpoint", at(it.checkpoint)),
+            ("Last trial", at(it.trial)),
+        ]
+    });
+    card(
+        ("Backup", "None is made. <code>--backup-to</code> makes one."),
+        ["", ""],
+        rows.map(|(what, value)| [what.to_owned(), value]),
+    )
+}
+
+fn store(Found { status, care, .. }: &Found) -> String {
+    let (used, quota) = (status.sizes.on_disk, u64::try_from(status.quota_bytes).ok());
+    let of_quota = quota.map(|quota| {
+        format!(
+            r#" of {}<meter value="{used}" max="{quota}" aria-label="Part of the quota"></meter>"#,
+            HumanBytes(quota)
+        )
+    });
+    let counted = |count: fn(&crate::node::care::Survey) -> u64| {
+        care.survey
+            .as_ref()
+            .map_or("being counted".to_owned(), |it| HumanCount(count(it)).to_string())
+    };
+    let alarms: Vec<String> = status.alarms.iter().map(|alarm| alarm.kind.name()).collect();
+    let rows = [
+        ("Size", format!("{}{}", HumanBytes(used), of_quota.unwrap_or_default())),
+        ("Revision", care.revision.to_string()),
+        ("Keys", counted(|it| it.kinds.iter().map(|kind| kind.count).sum())),
+        ("Leases", counted(|it| it.leases as u64)),
+        ("Alarms", if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") }),
+    ];
+    card(("Store", ""), ["", ""], rows.map(|(what, value)| [what.to_owned(), value]))
+}
+
+fn kinds(Found { care, .. }: &Found) -> String {
+    let Some(survey) = &care.survey else {
+        return card(("Size by kind", "It is being counted."), [], []);
+    };
+    let rows = survey.kinds.iter().take(KINDS_SHOWN).map(|kind| {
+        let name = if kind.prefix.is_empty() {
+            "other keys".to_owned()
+        } else {
+            escaped(&objects::key(&kind.prefix))
+        };
+        [
+            name,
+            HumanCount(kind.count).to_string(),
+            HumanBytes(kind.bytes).to_string().replace(' ', "&nbsp;"),
+        ]
+    });
+    card(
+        ("Size by kind", "There are no keys."),
+        [&format!("counted {}", ago(survey.unix_ms)), "keys", "size"],
+        rows,
+    )
+}
+
+fn hot_keys(Found { care, .. }: &Found) -> String {
+    let (keys, revisions) = &care.hot;
+    let rows =
+        keys.iter().map(|(key, count)| [key_link(key, 0, &objects::key(key)), count.to_string()]);
+    card(
+        ("Hot keys", "No key was written twice lately."),
+        [&format!("in the last {revisions} revisions"), "writes"],
+        rows,
+    )
+}
+
+fn slow() -> String {
+    let rows = slow_calls().into_iter().map(|call| {
+        let what = format!(
+            "{}, {}<small>{}</small>",
+            call.method,
+            ago(call.unix_ms),
+            escaped(&call.content)
+        );
+        [what, format!("{}&nbsp;ms", call.took.as_millis())]
+    });
+    card(("Slow requests at this member", "None since it has started."), ["", ""], rows)
+}
+
+fn ago(unix_ms: i64) -> String {
+    match (now_ms() - unix_ms).max(0) / 1000 {
+        secs @ ..120 => format!("{secs} s ago"),
+        secs @ ..7200 => format!("{} min ago", secs / 60),
+        secs => format!("{} h ago", secs / 3600),
+    }
+}

@@ -1,0 +1,272 @@
+//! What a cluster does to look after itself: backups, finding damage, and letting members join.
+//!
+//! None of it adds a command to the log. Members ask each other ([`Care::ask`]), and one of an
+//! older release that does not know the questions is passed over.
+
+mod damage;
+mod digests;
+mod joining;
+mod overview;
+mod shipping;
+mod timeline;
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use futures::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
+use tokio::sync::{Mutex, watch};
+
+pub use joining::{Admits, ask_to_join};
+pub use overview::{Overview, Survey};
+
+use self::timeline::Timeline;
+use crate::{
+    backup::Target,
+    cluster::{Labels, Members},
+    node::{
+        Ended, Error, Freshness,
+        members::question,
+        requests::{propose::Proposer, read::Reader},
+    },
+    raft::{Formats, Raft},
+    settings::Settings,
+    storage::{Storage, off_thread},
+};
+use base::{
+    proto::care::{
+        CareAnswer, CareAsked, CareStatusRequest, HistoryRequest, HistoryResponse, KeyVersion,
+        Mark, MemberCare, MomentRequest, care_asked::Question,
+    },
+    types::{Identity, MemberId, Revision},
+};
+
+/// How long a member may take to say what it has in memory.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a member is told about all this.
+#[derive(Clone, Default)]
+pub struct Options {
+    pub backup: Option<Target>,
+    /// Whether it can ask to join: then it sees to its own promotion, and gives up damaged data.
+    pub joins: bool,
+    pub admits: Admits,
+    /// The names of the flags that were set.
+    pub flags: Vec<String>,
+    /// Whether the data directory is still there.
+    pub is_intact: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// Where a trial restore may be made.
+    pub scratch: Option<PathBuf>,
+}
+
+/// Clones share everything.
+#[derive(Clone)]
+pub struct Care(Arc<Shared>);
+
+struct Shared {
+    parts: Parts,
+    timeline: Timeline,
+    backup: watch::Sender<shipping::Progress>,
+    damage: watch::Sender<Option<damage::Damage>>,
+    admissions: Mutex<joining::Memory>,
+    survey: overview::Surveyor,
+}
+
+pub(crate) struct Parts {
+    pub(crate) options: Options,
+    pub(crate) identity: Identity,
+    pub(crate) incarnation: u64,
+    pub(crate) name: String,
+    pub(crate) labels: Labels,
+    pub(crate) settings: Settings,
+    /// Where the data is, and the log.
+    pub(crate) places: Vec<PathBuf>,
+    pub(crate) raft: Raft,
+    pub(crate) storage: Storage,
+    pub(crate) reader: Reader,
+    pub(crate) proposer: Proposer,
+    pub(crate) formats: Formats,
+    pub(crate) members: watch::Receiver<Arc<Members>>,
+    pub(crate) end: watch::Sender<Option<Ended>>,
+}
+
+/// Takes other members' questions. It does not keep [`Care`] alive, which needs what holds this.
+#[derive(Clone, Default)]
+pub(crate) struct Reception(Arc<OnceLock<Weak<Shared>>>);
+
+/// Why a member has not answered.
+#[derive(Debug, thiserror::Error)]
+enum Unanswered {
+    #[error("its release does not know this")]
+    Older,
+    #[error("it does not answer")]
+    Silent,
+    #[error("{0}")]
+    Trouble(String),
+}
+
+impl Reception {
+    pub(crate) async fn answer(&self, from: MemberId, asked: CareAsked) -> CareAnswer {
+        let answer = match (self.care(), asked.question) {
+            (Some(care), Some(question)) => care.answer(from, question).await,
+            (None, _) => Err(Error::Stopped),
+            (_, None) => Err(Error::Refused(Unanswered::Older.to_string())),
+        };
+        answer
+            .unwrap_or_else(|error| CareAnswer { trouble: error.to_string(), ..Default::default() })
+    }
+
+    fn care(&self) -> Option<Care> {
+        self.0.get()?.upgrade().map(Care)
+    }
+}
+
+impl Care {
+    /// The handle, and the work behind it.
+    pub(crate) fn new(parts: Parts, reception: &Reception) -> (Care, BoxFuture<'static, ()>) {
+        let (timeline, backup, damage, admissions, survey) = Default::default();
+        let care = Care(Arc::new(Shared { parts, timeline, backup, damage, admissions, survey }));
+        // It is set only here.
+        let _ = reception.0.set(Arc::downgrade(&care.0));
+        let own = care.clone();
+        let work = async move {
+            let Shared { parts, timeline, .. } = &*own.0;
+            join_all([
+                timeline.keep(&parts.raft, &parts.storage).boxed(),
+                own.keep_backup().boxed(),
+                own.keep_comparing().boxed(),
+                own.keep_sound().boxed(),
+                own.become_voter().boxed(),
+            ])
+            .await;
+        };
+        (care, work.boxed())
+    }
+
+    /// What each member that answers says of itself.
+    pub async fn status(&self) -> Vec<MemberCare> {
+        let answers = self.ask_all(Question::Status(CareStatusRequest {}), ANSWER_TIMEOUT).await;
+        answers.into_iter().filter_map(|(_, answer)| answer.ok()?.status).collect()
+    }
+
+    /// The last mark up to a time, by the member that was furthest then.
+    pub async fn moment(&self, unix_ms: i64) -> Option<Mark> {
+        let answers =
+            self.ask_all(Question::Moment(MomentRequest { unix_ms }), ANSWER_TIMEOUT).await;
+        answers.into_iter().filter_map(|(_, it)| it.ok()?.moment).max_by_key(|mark| mark.index)
+    }
+
+    /// A page of the versions of a key.
+    ///
+    /// # Errors
+    /// This member is not as fresh as asked in time, or the store can't be read.
+    pub async fn history(
+        &self,
+        asked: HistoryRequest,
+        freshness: Freshness,
+    ) -> Result<HistoryResponse, Error> {
+        let view = self.parts().reader.view(freshness).await?;
+        let compact_revision = view.keys().floor().map_or(0, Revision::get);
+        let before = Revision::from_wire(asked.before);
+        let found = off_thread(move || view.keys().versions(&asked.key, before)).await?;
+        let versions = found.into_iter().map(|kv| KeyVersion {
+            unix_ms: self.0.timeline.time_of(kv.mod_revision).unwrap_or(0),
+            kv: Some(kv),
+        });
+        Ok(HistoryResponse { versions: versions.collect(), compact_revision })
+    }
+
+    fn parts(&self) -> &Parts {
+        &self.0.parts
+    }
+
+    fn members(&self) -> Arc<Members> {
+        self.parts().members.borrow().clone()
+    }
+
+    fn is_connected(&self, id: MemberId) -> bool {
+        let raft = &self.parts().raft;
+        id == raft.id() || raft.connected_for(id, Duration::ZERO)
+    }
+
+    /// As people know a member.
+    fn name_of(&self, id: MemberId) -> String {
+        self.members().name(id)
+    }
+
+    fn own_status(&self) -> MemberCare {
+        let Parts { identity, name, formats, settings, options, .. } = self.parts();
+        MemberCare {
+            id: identity.member.0,
+            name: name.clone(),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            format: formats.newest().to_wire(),
+            noted_format: formats.noted().to_wire(),
+            store_format: u32::try_from(settings.store_format).unwrap_or_default(),
+            flags: options.flags.clone(),
+            damage: self.0.damage.borrow().as_ref().map(|it| it.what.clone()).unwrap_or_default(),
+            backup_to: options.backup.as_ref().map_or("", Target::url).to_owned(),
+            backup: self.backup_status(),
+        }
+    }
+
+    /// Boxed, since some answers take questions.
+    fn answer(
+        &self,
+        from: MemberId,
+        question: Question,
+    ) -> BoxFuture<'_, Result<CareAnswer, Error>> {
+        Box::pin(async move {
+            let mut answer = CareAnswer::default();
+            match question {
+                Question::Status(_) => answer.status = Some(self.own_status()),
+                Question::Moment(asked) => answer.moment = self.0.timeline.at(asked.unix_ms),
+                Question::Read(name) => self.read_backup(&name).await?,
+                Question::Digest(asked) => answer.digest = self.digest(asked).await?,
+                Question::Differs(differs) => self.differs(&differs),
+                Question::Join(asked) => answer.join = Some(self.admit(&asked).await?),
+                Question::Leave(_) => self.let_leave(from).await?,
+            }
+            Ok(answer)
+        })
+    }
+
+    /// Asks a member, which may be this one.
+    async fn ask(
+        &self,
+        member: MemberId,
+        question: Question,
+        timeout: Duration,
+    ) -> Result<CareAnswer, Unanswered> {
+        let raft = &self.parts().raft;
+        if member == raft.id() {
+            let answer = tokio::time::timeout(timeout, self.answer(member, question)).await;
+            let answer = answer.map_err(|_| Unanswered::Silent)?;
+            return answer.map_err(|error| Unanswered::Trouble(error.to_string()));
+        }
+        let asked = Box::new(CareAsked { question: Some(question) });
+        match question::ask(raft.peers(), member, asked, timeout).await {
+            Ok(answer) if answer.trouble.is_empty() => Ok(*answer),
+            Ok(answer) => Err(Unanswered::Trouble(answer.trouble)),
+            Err(error) if question::is_unknown(&error) => Err(Unanswered::Older),
+            Err(_) => Err(Unanswered::Silent),
+        }
+    }
+
+    /// Asks all members that are connected.
+    async fn ask_all(
+        &self,
+        question: Question,
+        timeout: Duration,
+    ) -> Vec<(MemberId, Result<CareAnswer, Unanswered>)> {
+        let ids = self.members().ids().filter(|id| self.is_connected(*id)).collect::<Vec<_>>();
+        let question = &question;
+        let ask = |id| async move { (id, self.ask(id, question.clone(), timeout).await) };
+        join_all(ids.into_iter().map(ask)).await
+    }
+}

@@ -1,0 +1,121 @@
+//! All that a person wants to know of a cluster at one look. What takes long to find out is done in
+//! the background, and only while somebody looks.
+
+use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::{sync::watch, time::Instant};
+
+use super::Care;
+use crate::{
+    mvcc,
+    node::{Error, Freshness},
+    state_machine::View,
+    storage::off_thread,
+};
+use base::{
+    proto::{
+        care::{KindSum, MemberCare},
+        mark::now_ms,
+    },
+    types::{KeyRange, Revision},
+};
+
+/// A survey is made again after this time, and takes no more than a twentieth of all time.
+const SURVEY_AGE: Duration = Duration::from_secs(30);
+const SURVEY_SHARE: u32 = 20;
+
+/// How long the first look waits for the survey: enough for a small store.
+const SURVEY_PATIENCE: Duration = Duration::from_millis(40);
+
+/// The newest revisions in which hot keys are looked for, and their bytes at most.
+const RECENT: i64 = 2000;
+const RECENT_BYTES: usize = 4 << 20;
+
+const HOT_KEYS: usize = 8;
+
+pub struct Overview {
+    /// Those that answer.
+    pub members: Vec<MemberCare>,
+    pub revision: i64,
+    /// Keys that were written more than once lately, with how often; and in how many revisions.
+    pub hot: (Vec<(Bytes, u64)>, usize),
+    /// `None` while the first one is made.
+    pub survey: Option<Arc<Survey>>,
+}
+
+pub struct Survey {
+    /// The largest first.
+    pub kinds: Vec<KindSum>,
+    pub leases: usize,
+    pub unix_ms: i64,
+}
+
+#[derive(Default)]
+pub(super) struct Surveyor {
+    last: watch::Sender<Option<Arc<Survey>>>,
+    /// Locked by the survey that is being made; when the next one is due.
+    due: Arc<tokio::sync::Mutex<Option<Instant>>>,
+}
+
+impl Care {
+    /// By what this member has applied, so that it needs no quorum.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn overview(&self) -> Result<Overview, Error> {
+        let view = self.parts().reader.view(Freshness::Any).await?;
+        let revision = view.keys().revision().get();
+        let (members, hot, survey) =
+            tokio::join!(self.status(), off_thread(move || hot_keys(view.keys())), self.survey());
+        Ok(Overview { members, revision, hot: hot?, survey })
+    }
+
+    async fn survey(&self) -> Option<Arc<Survey>> {
+        let Surveyor { last, due } = &self.0.survey;
+        if let Ok(mut due) = due.clone().try_lock_owned()
+            && due.is_none_or(|due| due <= Instant::now())
+        {
+            let (snapshot, last, begun) =
+                (self.parts().storage.snapshot(), last.clone(), Instant::now());
+            let raft = self.parts().raft.clone();
+            tokio::spawn(async move {
+                let _wanted = snapshot.while_wanted();
+                // Why a store can't be read is told by whatever needs it more.
+                tokio::select! {
+                    biased;
+                    Ok(made) = off_thread(move || survey(&View::new(snapshot)?)) => {
+                        last.send_replace(Some(Arc::new(made)));
+                    }
+                    _ = raft.stopped() => {}
+                    () = tokio::time::sleep(SURVEY_AGE * SURVEY_SHARE) => {}
+                }
+                *due = Some(begun + SURVEY_AGE.max(begun.elapsed() * SURVEY_SHARE));
+            });
+        }
+        let mut made = last.subscribe();
+        drop(tokio::time::timeout(SURVEY_PATIENCE, made.wait_for(Option::is_some)).await);
+        last.borrow().clone()
+    }
+}
+
+fn survey(view: &View) -> Result<Survey, mvcc::Error> {
+    let (unix_ms, mut kinds) =
+        (now_ms(), view.keys().digest_of_keys(view.keys().revision().get())?);
+    kinds.sort_by_key(|kind| Reverse(kind.bytes));
+    Ok(Survey { kinds, leases: view.leases()?.len(), unix_ms })
+}
+
+fn hot_keys(view: &mvcc::View) -> Result<(Vec<(Bytes, u64)>, usize), mvcc::Error> {
+    let from = Revision::from_wire(view.revision().get() - RECENT + 1).max(view.floor());
+    let all = [KeyRange::From(Bytes::new())];
+    let (changes, _) = view.history(&all, from.unwrap_or(Revision::EMPTY_STORE), RECENT_BYTES)?;
+    let mut writes: HashMap<&Bytes, u64> = HashMap::new();
+    for kv in changes.iter().flat_map(|change| &change.events).filter_map(|it| it.kv.as_ref()) {
+        *writes.entry(&kv.key).or_default() += 1;
+    }
+    let mut hot: Vec<_> = writes.into_iter().filter(|(_, count)| *count > 1).collect();
+    hot.sort_unstable_by_key(|(key, count)| (Reverse(*count), *key));
+    let hot = hot.into_iter().take(HOT_KEYS).map(|(key, count)| (key.clone(), count));
+    Ok((hot.collect(), changes.len()))
+}

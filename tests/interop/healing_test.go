@@ -1,0 +1,139 @@
+package interop
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"orrery.invalid/tests/members"
+)
+
+const tookItsPlace = "has taken its place in the cluster"
+
+// prepareHealing is three members, and the flags by which they admit and replace others at once.
+func prepareHealing(t *testing.T) (*cluster, []string) {
+	token := "--join-token-file=" + must(members.WriteSecret(t.TempDir(), "token"))
+	return prepareCluster(t, orrery(t), "http", 3), []string{token, "--join-replace-interval=0s", "--scrub-interval=1s"}
+}
+
+func logs(t *testing.T, m *members.Member, words string) {
+	t.Helper()
+	eventually(t, patience, m.Name+" logs: "+words, func() bool { return m.Logged(words) > 0 })
+}
+
+// voters are the names of all members, none of which may be a learner.
+func voters(t *testing.T, client *clientv3.Client) string {
+	var names []string
+	for _, member := range must(client.MemberList(deadline(t))).Members {
+		expect(t, member.Name+" is a learner", member.IsLearner, false)
+		names = append(names, member.Name)
+	}
+	slices.Sort(names)
+	return strings.Join(names, " ")
+}
+
+func TestMembersWhoseDataIsLostOrDamagedComeBackByThemselves(t *testing.T) {
+	t.Parallel()
+	c, flags := prepareHealing(t)
+	c.Members[1].Set("--wal-dir", t.TempDir())
+	check(t, c.StartHealing(flags...))
+	ctx := deadline(t)
+	for round, mishap := range []func(m *members.Member, dir string){
+		func(_ *members.Member, dir string) { check(t, os.RemoveAll(dir)) },
+		func(m *members.Member, _ string) { check(t, m.Spoil(false, 1)) },
+		func(m *members.Member, dir string) {
+			m.Kill()
+			check(t, os.WriteFile(filepath.Join(dir, "state/CURRENT"), []byte("rubbish"), 0o600))
+			check(t, m.Start())
+		},
+	} {
+		m := c.Members[round]
+		client := newClient(t, m.URL())
+		id := must(client.Put(ctx, fmt.Sprint("k", round), members.Spoilable)).Header.MemberId
+		logged := func() bool {
+			return bytes.Contains(must(os.ReadFile(must(filepath.Glob(m.Argument("--data-dir") + "/log/*.log"))[0])), []byte(members.Spoilable))
+		}
+		eventually(t, patience, "it is on the disk", logged)
+		mishap(m, m.Argument("--data-dir"))
+		logs(t, m, tookItsPlace)
+		found := must(newClient(t, m.URL()).Get(ctx, "k", clientv3.WithPrefix()))
+		expect(t, "keys", found.Count, int64(round+1))
+		expect(t, "it has its old id", found.Header.MemberId == id, false)
+		expect(t, "voters", voters(t, client), "m0 m1 m2")
+		expect(t, "alarms", len(must(client.AlarmList(ctx)).Alarms), 0)
+	}
+	expect(t, "what is set aside", len(must(filepath.Glob(c.Members[2].Argument("--data-dir")+"/damaged-*/log/*.log"))), 1)
+}
+
+func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {
+	t.Parallel()
+	c, flags := prepareHealing(t)
+	odd := c.Members[0]
+	odd.Environment = []string{"FAILPOINTS=value-changed=1*return"}
+	check(t, c.StartHealing(append(flags, "--snapshot-count=5", "--snapshot-catchup-entries=1")...))
+	if odd.Logged("broken on purpose") == 0 {
+		t.Skip("this build cannot be broken")
+	}
+	c.Members[2].Kill()
+	client, ctx := newClient(t, c.Members[1].URL()), deadline(t)
+	must(client.Put(ctx, "/registry/pods/a/b", "to be changed"))
+	for _, m := range c.Members[:2] {
+		logs(t, m, "no majority agrees, in /registry/pods/")
+		contains(t, page(t, m.URL()+"/metrics"), "orrery_member_damaged 1")
+	}
+	must(client.Put(ctx, "writes", "go on"))
+	expect(t, "data that was set aside", odd.Logged("set damaged data aside"), 0)
+
+	c.restart(2)
+	logs(t, odd, "differs from that of the majority in /registry/pods/")
+	logs(t, odd, tookItsPlace)
+	expect(t, "its value", string(must(newClient(t, odd.URL()).Get(ctx, "/registry/pods/a/b", clientv3.WithSerializable())).Kvs[0].Value), "to be changed")
+	eventually(t, patience, "the other one is cleared", func() bool {
+		return strings.Contains(page(t, c.Members[1].URL()+"/metrics"), "orrery_member_damaged 0")
+	})
+}
+
+func TestWhoMayJoinAndWhosePlaceItTakes(t *testing.T) {
+	t.Parallel()
+	c, flags := prepareHealing(t)
+	for _, m := range c.Members {
+		m.Set("--zone", m.Name)
+	}
+	flags = append(flags, "--region=r", "--join-replace-after=2s")
+	newcomer := func(name string, more ...string) *members.Member {
+		m := must(members.NewMember(orrery(t), t.TempDir(), "http", name))
+		m.Arguments = slices.Concat(m.Arguments, flags, []string{c.JoinFlag()}, more)
+		t.Cleanup(func() { m.Kill(); m.Client.Close(); m.Peer.Close() })
+		check(t, m.Start())
+		return m
+	}
+	early := newcomer("early")
+	logs(t, early, "waiting to join")
+	expect(t, "it has founded a cluster", early.Logged(members.ReadyLine), 0)
+	check(t, c.Start(flags...))
+	logs(t, early, tookItsPlace)
+	logs(t, newcomer("stranger", "--join-token-file="+must(members.WriteSecret(t.TempDir(), "other"))), "does not have the members' token")
+	logs(t, newcomer("m0"), "has its name or its peer URL, and has not fallen silent")
+	c.Members[2].Kill()
+	logs(t, newcomer("heir", "--zone=m2"), tookItsPlace)
+	expect(t, "voters", voters(t, newClient(t, c.Members[0].URL())), "early heir m0 m1")
+}
+
+func TestAPeerCertificateIsEnoughToJoin(t *testing.T) {
+	t.Parallel()
+	authority := must(members.NewAuthority(t.TempDir()))
+	c := must(authority.StartCluster(orrery(t), t.TempDir(), must(authority.Issue("client"))))
+	t.Cleanup(c.End)
+	m := c.Members[0]
+	m.Kill()
+	check(t, os.RemoveAll(m.Argument("--data-dir")))
+	m.Arguments = append(m.Arguments, c.JoinFlag())
+	check(t, m.Start())
+	logs(t, m, tookItsPlace)
+}
