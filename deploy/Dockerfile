@@ -13,10 +13,12 @@ WORKDIR /source
 COPY . .
 RUN ROCKSDB_LIB_DIR=$(deploy/rocksdb/build.sh /rocksdb) && export ROCKSDB_LIB_DIR \
     && cargo build --release --locked --bin orrery \
-    && deploy/separate-symbols.sh target/release/orrery && cp target/release/orrery /orrery
+    && deploy/separate-symbols.sh target/release/orrery && cp target/release/orrery /orrery \
+    && install -D --mode=0644 /etc/ssl/certs/ca-certificates.crt /authorities/ca-certificates.crt
 
 FROM debian:bookworm-slim AS ready
 COPY deploy/ready/orrery /orrery
+RUN mkdir /authorities
 
 FROM ${BINARY} AS binary
 
@@ -29,6 +31,8 @@ RUN useradd --system --uid 10001 --home-dir /var/lib/orrery orrery \
     && install --directory --owner=orrery --mode=0755 /certs \
     && install --directory --mode=0700 /var/lib/etcd
 COPY --from=binary /orrery /usr/local/bin/orrery
+# For the clouds' object stores.
+COPY --from=binary /authorities/ /etc/ssl/certs/
 # The name that pods and scripts call, with the directory and the ports of etcd's image. etcdctl is
 # etcd's own; its image has it.
 RUN ln -s orrery /usr/local/bin/etcd

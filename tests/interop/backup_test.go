@@ -164,6 +164,15 @@ func TestAnObjectStoreThatFailsAndLiesCostsNoWrite(t *testing.T) {
 	}
 }
 
+func TestAnEndpointWithoutTLSNeedsNoAuthorities(t *testing.T) {
+	t.Setenv("SSL_CERT_FILE", os.DevNull)
+	t.Setenv("SSL_CERT_DIR", t.TempDir())
+	store := must(objects.Start())
+	t.Cleanup(store.Close)
+	b := startBackedUp(t, 1, "s3://"+objects.Bucket, []string{must(store.Flag(t.TempDir()))})
+	b.restored(1)
+}
+
 func TestATrialFindsDamageAndOnlyWhatIsTooOldIsDeleted(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

@@ -103,9 +103,9 @@ impl Access {
                 Ok(Arc::new(files) as Arc<dyn ObjectStore>)
             }
             (_, "") => return Err(wrong(&expected)),
-            ("s3", _) => s3(bucket, &self.variables(S3_KEYS)?),
-            ("az", _) => azure(bucket, &self.variables(AZURE_KEYS)?),
-            ("gs", _) => google(bucket, &self.variables(GOOGLE_KEYS)?),
+            ("s3", _) => reached(s3, bucket, &self.variables(S3_KEYS)?),
+            ("az", _) => reached(azure, bucket, &self.variables(AZURE_KEYS)?),
+            ("gs", _) => reached(google, bucket, &self.variables(GOOGLE_KEYS)?),
             _ => return Err(wrong(&expected)),
         };
         Ok((store.map_err(|error| wrong(&error))?, path))
@@ -142,27 +142,34 @@ impl Access {
 
 type Built = object_store::Result<Arc<dyn ObjectStore>>;
 
-fn s3(bucket: &str, variables: &Variables) -> Built {
-    let plain = AmazonS3Builder::new().with_client_options(client()).with_retry(retry());
+fn s3(bucket: &str, variables: &Variables, client: ClientOptions) -> Built {
+    let plain = AmazonS3Builder::new().with_client_options(client).with_retry(retry());
     let set = variables.known("aws_").fold(plain, |all, (key, value)| all.with_config(key, value));
     Ok(Arc::new(set.with_bucket_name(bucket).build()?))
 }
 
-fn azure(container: &str, variables: &Variables) -> Built {
-    let plain = MicrosoftAzureBuilder::new().with_client_options(client()).with_retry(retry());
+fn azure(container: &str, variables: &Variables, client: ClientOptions) -> Built {
+    let plain = MicrosoftAzureBuilder::new().with_client_options(client).with_retry(retry());
     let set = variables.known("azure_").fold(plain, |all, (key, it)| all.with_config(key, it));
     Ok(Arc::new(set.with_container_name(container).build()?))
 }
 
-fn google(bucket: &str, variables: &Variables) -> Built {
-    let plain = GoogleCloudStorageBuilder::new().with_client_options(client()).with_retry(retry());
+fn google(bucket: &str, variables: &Variables, client: ClientOptions) -> Built {
+    let plain = GoogleCloudStorageBuilder::new().with_client_options(client).with_retry(retry());
     let set = variables.known("google_").fold(plain, |all, (key, it)| all.with_config(key, it));
     Ok(Arc::new(set.with_bucket_name(bucket).build()?))
 }
 
-/// Whoever names an endpoint without TLS means it.
-fn client() -> ClientOptions {
-    ClientOptions::new().with_allow_http(true)
+/// Whoever names an endpoint without TLS means it, and needs no authorities: the library refuses to
+/// do anything on a system that has none.
+fn reached(
+    cloud: fn(&str, &Variables, ClientOptions) -> Built,
+    bucket: &str,
+    variables: &Variables,
+) -> Built {
+    let client = ClientOptions::new().with_allow_http(true);
+    cloud(bucket, variables, client.clone())
+        .or_else(|_| cloud(bucket, variables, client.with_no_system_certificates(true)))
 }
 
 fn retry() -> RetryConfig {
