@@ -129,7 +129,7 @@ pub fn ways(
     };
     let lease = Lease::new(node, proposals, header.clone());
     let within = Kv { levels: Levels::always_strong(node), ..kv.clone() };
-    let services = Services::new(within, lease.clone(), node.watch.clone(), last.clone());
+    let services = Services::new(within, lease.clone(), node, last.clone());
     let lock = Lock { services: services.clone() };
     let cluster = Cluster {
         membership: node.membership.clone(),

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 
 	"orrery.invalid/tests/members"
 )
@@ -69,6 +69,7 @@ func TestRequestsAreToldTheirPriceAndCounted(t *testing.T) {
 	for parts := must(kv.RangeStream(ctx, list)); ; {
 		if _, err := parts.Recv(); err != nil {
 			expect(t, "the end of a stream", err, io.EOF)
+			expect(t, "its price", strings.HasPrefix(fmt.Sprint(parts.Trailer().Get("x-ms-request-charge")), "[5001."), true)
 			break
 		}
 	}
@@ -76,8 +77,11 @@ func TestRequestsAreToldTheirPriceAndCounted(t *testing.T) {
 	expect(t, "a deletion", must(members.Charged(ctx, kv.DeleteRange, gone)), 87.0)
 	grant := pb.NewLeaseClient(client.ActiveConnection()).LeaseGrant
 	expect(t, "a lease", must(members.Charged(ctx, grant, &pb.LeaseGrantRequest{TTL: 9})), 1.0)
+	// A lease; a comparison, a put, and a strong list of one key.
+	lock := v3lockpb.NewLockClient(client.ActiveConnection()).Lock
+	expect(t, "a lock", int(must(members.Charged(ctx, lock, &v3lockpb.LockRequest{Name: []byte("lock")}))), 9)
 
-	page := string(must(io.ReadAll(must(http.Get(w.Endpoints()[0] + "/metrics")).Body)))
+	page := page(t, w.Endpoints()[0]+"/metrics")
 	for _, series := range []string{
 		`TotalRequests_total{tenant="EtcdDB/shop",region="eastus",method="Put"} 11`,
 		`TotalRequestUnits_total{tenant="EtcdDB/shop",region="eastus",method="RangeStream"} 5001.`,
@@ -178,6 +182,24 @@ func TestATenantInDebtHoldsUpNeitherOthersNorAdmins(t *testing.T) {
 	expect(t, "an admin", gets(root, "shop/a"), true)
 	// Another member answers the tool.
 	w.shows("█ 11,878")
+}
+
+func TestAPoolAndAutoscaleGiveMoreThanTheLeast(t *testing.T) {
+	t.Parallel()
+	w := startWatcher(t, 3, steady)
+	client := newClient(t, w.Endpoints()[0])
+	w.set("--pool 200000")
+	w.set("-n sharing --prefixes sharing/ --throughput 400 --share 1")
+	w.set("-n scaling --prefixes scaling/ --max-throughput 200000")
+	w.set("-n alone --prefixes alone/ --throughput 400")
+	// By its own budget the first would take a quarter of an hour.
+	for range 30 {
+		overdraw(t, client, "sharing/")
+		overdraw(t, client, "scaling/")
+	}
+	overdraw(t, client, "alone/")
+	expect(t, "one without a share waits", waits(func(ctx context.Context) error { _, err := client.Get(ctx, "alone/a"); return err }), true)
+	contains(t, page(t, w.Endpoints()[0]+"/metrics"), `AutoscaleMaxThroughput{tenant="EtcdDB/scaling",region=""} 200000`)
 }
 
 func TestLimitsRefuseWhatGrowsAndAdmitDeletions(t *testing.T) {

@@ -31,7 +31,7 @@ impl election_server::Election for Election {
     ) -> Result<Response<CampaignResponse>, Status> {
         let client = self.services.client(&request);
         let won = campaign(&client, request.into_inner()).await.map_err(status::from_within)?;
-        Ok(Response::new(won))
+        Ok(client.answer(won))
     }
 
     async fn proclaim(
@@ -42,7 +42,7 @@ impl election_server::Election for Election {
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = resumed(&client, leader).await.map_err(status::from_within)?;
         let done = proclaim(&client, &leader, value).await.map_err(status::from_within)?;
-        Ok(Response::new(ProclaimResponse { header: done.header }))
+        Ok(client.answer(ProclaimResponse { header: done.header }))
     }
 
     async fn leader(
@@ -53,7 +53,7 @@ impl election_server::Election for Election {
         let oldest = Queue::new(&client, &request.into_inner().name).oldest();
         let range = client.range(oldest).await.map_err(status::from_within)?;
         let leader = range.kvs.into_iter().next().ok_or(Refused::NoLeader)?;
-        Ok(Response::new(LeaderResponse { header: range.header, kv: Some(leader) }))
+        Ok(client.answer(LeaderResponse { header: range.header, kv: Some(leader) }))
     }
 
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
@@ -74,8 +74,8 @@ impl election_server::Election for Election {
         let client = self.services.client(&request);
         let leader = request.into_inner().leader;
         let leader = resumed(&client, leader).await.map_err(status::from_within)?;
-        let done = queue::leave(client, leader.key, leader.rev).await;
-        Ok(Response::new(ResignResponse { header: done.map_err(status::from_within)?.header }))
+        let done = queue::leave(client.clone(), leader.key, leader.rev).await;
+        Ok(client.answer(ResignResponse { header: done.map_err(status::from_within)?.header }))
     }
 }
 

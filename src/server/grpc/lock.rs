@@ -23,7 +23,7 @@ impl lock_server::Lock for Lock {
         let client = self.services.client(&request);
         let LockRequest { name, lease } = request.into_inner();
         let locked = lock(&client, &name, lease).await.map_err(status::from_within)?;
-        Ok(Response::new(locked))
+        Ok(client.answer(locked))
     }
 
     /// Any key can be named, whether or not it belongs to a lock.
@@ -33,7 +33,7 @@ impl lock_server::Lock for Lock {
     ) -> Result<Response<UnlockResponse>, Status> {
         let client = self.services.client(&request);
         let deleted = client.delete(request.into_inner().key).await.map_err(status::from_within)?;
-        Ok(Response::new(UnlockResponse { header: deleted.header }))
+        Ok(client.answer(UnlockResponse { header: deleted.header }))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     grpc::{
         kv::{Messages, is_serializable, parts},
         stats::{self, Told},
-        who,
+        status, who,
     },
     node::{Charge, Error, Method, Payer, Priced, Throughput},
 };
@@ -120,28 +120,37 @@ impl Metered {
     }
 
     /// Each message is paid for before the next is read. The headers are gone before the price is
-    /// known, so it is only counted.
+    /// known, so that is in the trailers.
     async fn streamed(&self, request: Request<RangeRequest>) -> Result<Response<Messages>, Status> {
         let (charge, range) =
             (self.admit(Method::RangeStream, &request).await?, request.get_ref().clone());
         let answer = self.kv.range_stream(request).await;
         let Some(mut charge) = charge else { return answer };
         let answer = answer.inspect_err(|_| charge.pay(price::ONE))?;
-        let next = async |(mut messages, mut charge, range): (Messages, Charge, RangeRequest)| {
-            let message = messages.next().await?;
+        type Reading = Option<(Messages, Charge, RangeRequest, Units)>;
+        let next = async |reading: Reading| {
+            let (mut messages, mut charge, range, mut paid) = reading?;
+            let Some(message) = messages.next().await else {
+                let mut trailers = MetadataMap::new();
+                tell(paid, &mut trailers);
+                return Some((Err(status::done(trailers)), None));
+            };
             if let Ok(Some(part)) = message.as_ref().map(|it| &it.range_response) {
                 // Only the last has a header.
-                match part.header {
-                    Some(_) => charge.pay(price::range(&range, part)),
-                    None => {
-                        charge.pay(price::keys(range.serializable, &part.kvs));
-                        charge.go_on().await;
-                    }
+                let price = match part.header {
+                    Some(_) => price::range(&range, part),
+                    None => price::keys(range.serializable, &part.kvs),
+                };
+                charge.pay(price);
+                paid = paid + price;
+                if part.header.is_none() {
+                    charge.go_on().await;
                 }
             }
-            Some((message, (messages, charge, range)))
+            Some((message, Some((messages, charge, range, paid))))
         };
-        Ok(answer.map(|messages| stream::unfold((messages, charge, range), next).boxed()))
+        let begun = |messages| Some((messages, charge, range, Units::default()));
+        Ok(answer.map(|messages| stream::unfold(begun(messages), next).boxed()))
     }
 }
 
@@ -149,6 +158,10 @@ impl Metered {
 pub(crate) fn pay(charge: Option<Charge>, price: Units, answer: &mut MetadataMap) {
     let Some(mut charge) = charge else { return };
     charge.pay(price);
+    tell(price, answer);
+}
+
+pub(crate) fn tell(price: Units, answer: &mut MetadataMap) {
     answer.insert(CHARGE, price.to_string().parse().expect("a number is a value"));
 }
 

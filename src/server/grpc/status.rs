@@ -9,7 +9,7 @@ mod region;
 
 use std::time::Duration;
 
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataMap};
 
 use crate::{
     cluster,
@@ -18,6 +18,11 @@ use crate::{
     state_machine::Rejection,
 };
 use base::types::Revision;
+
+/// Ends a stream well, with these trailers.
+pub(crate) fn done(trailers: MetadataMap) -> Status {
+    Status::with_metadata(Code::Ok, "", trailers)
+}
 
 impl From<node::Error> for Status {
     fn from(error: node::Error) -> Status {
