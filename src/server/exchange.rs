@@ -42,7 +42,7 @@ pub use inspect::{Status, hash_kv, status};
 pub use load::{Bump, Restored, Source, rehouse, restore};
 pub use membership::Membership;
 pub use received::Received;
-pub use save::save;
+pub use save::{save, save_for_any};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

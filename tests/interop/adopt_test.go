@@ -62,7 +62,6 @@ func TestADataDirectoryIsAdoptedAndHandedBack(t *testing.T) {
 	m.Kill()
 	c.restart(0)
 
-	readyForEtcd(t, c.Endpoints())
 	back := exec.Command("sh", "-c", must(strconv.Unquote(printed[1])))
 	back.Env = append(os.Environ(), "PATH="+filepath.Dir(etcdutl(t))+":"+os.Getenv("PATH"))
 	if output, err := back.CombinedOutput(); err != nil {

@@ -218,9 +218,9 @@ func TestLeasesAndLargeRevisionsKeepTheSourceInStep(t *testing.T) {
 	must(client.Put(ctx, "alone", "v"))
 }
 
-func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {
-	t.Parallel()
-	old, w := startEtcd(t), startWatcher(t, 1)
+// startOutOfStep cuts a source off after a cutover until a lease has ended there. It lacks one of two keys.
+func startOutOfStep(t *testing.T, flags ...string) (*cluster, *watcher) {
+	old, w := startEtcd(t), startWatcher(t, 1, flags...)
 	link := startRelay(t, old.Members[0].Client.Address(), 0)
 	w.standBy(sourceAt(link.address()))
 	client, there, ctx := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...), deadline(t)
@@ -237,16 +237,50 @@ func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {
 	eventually(t, patience, "the lease ends there", has(0))
 	link.cut(false)
 	w.until("out of step", hasState("OutOfStep"))
-	w.refuses("restore its members from a snapshot", "rollback")
+	return old, w
+}
 
-	m, saved := old.Members[0], filepath.Join(t.TempDir(), "ours.db")
-	m.Kill()
-	check(t, os.RemoveAll(m.Argument("--data-dir")))
+func TestASourceThatIsOutOfStepIsBuiltAnewByAProgram(t *testing.T) {
+	t.Parallel()
+	// It fails once. Then it hands the snapshot to this test, which has the member's process, and waits for that.
+	dir := t.TempDir()
+	program := filepath.Join(dir, "rebuild")
+	check(t, os.WriteFile(program, []byte(`#!/bin/sh
+cd "$(dirname "$0")"
+mkdir tried 2>/dev/null && { echo "no way to $ORRERY_SOURCE_ENDPOINTS" >&2; exit 3; }
+cp "$1" part && mv part ours.db
+for n in $(seq 600); do [ -e ours.db ] || exit 0; sleep 0.1; done
+`), 0o700))
+	old, w := startOutOfStep(t, "--rebuild-source-with="+program)
+	w.until("it has failed", func(r members.Report) bool {
+		return strings.Contains(fmt.Sprint(r.Hindrances), "has failed: exit status: 3: no way to http://127.0.0.1:")
+	})
+	saved := filepath.Join(dir, "ours.db")
+	eventually(t, patience, "the second attempt", func() bool { _, err := os.Stat(saved); return err == nil })
+	w.until("the state says so", hasState("Rebuilding"))
+	rebuild(t, old, w, saved)
+	expect(t, "snapshots that are left", len(must(filepath.Glob(w.Members[0].Argument("--data-dir")+"/snapshots/*.db"))), 0)
+}
+
+func TestASourceThatIsOutOfStepIsTakenUpAgainOnceRestored(t *testing.T) {
+	t.Parallel()
+	old, w := startOutOfStep(t)
+	w.refuses("restore its members from a snapshot", "rollback")
+	saved := filepath.Join(t.TempDir(), "ours.db")
 	readyForEtcd(t, w.Endpoints())
 	etcdctl(t, w.Endpoints(), "", "snapshot", "save", saved)
+	rebuild(t, old, w, saved)
+}
+
+// rebuild restores a source from a file, which it removes, and rolls back to it.
+func rebuild(t *testing.T, old *cluster, w *watcher, saved string) {
+	client, there, ctx, m := newClient(t, w.Endpoints()...), newClient(t, old.Endpoints()...), deadline(t), old.Members[0]
+	m.Kill()
+	check(t, os.RemoveAll(m.Argument("--data-dir")))
 	must(client.Put(ctx, "later", "v"))
 	m.Set("--initial-cluster-token", "another")
 	run(t, etcdutl(t), append([]string{"snapshot", "restore", saved}, founding(m)...)...)
+	check(t, os.Remove(saved))
 	old.restart(0)
 	w.until("in step", hasState("Moved"))
 	w.order("rollback")

@@ -1,9 +1,10 @@
 //! With `--join`, a process whose member is damaged sets the data aside and comes back as another.
 
-use std::{fs, sync::Arc};
+use std::{fs, io, sync::Arc};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use nix::unistd::{AccessFlags, access};
 use tracing::warn;
 
 use super::{adopt, identity::Reach, member::log_options};
@@ -29,7 +30,7 @@ const SET_ASIDE_MAX: usize = 3;
 /// Less can be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// What flags and the files that they name say of backups and joining.
+/// What flags and the files that they name say of backups, joining and rebuilding.
 pub(super) fn options(config: &Config) -> anyhow::Result<care::Options> {
     let backup = config.care.backup.as_ref().map(Target::open).transpose()?;
     let is_checked = match &config.peers.tls {
@@ -42,10 +43,15 @@ pub(super) fn options(config: &Config) -> anyhow::Result<care::Options> {
         !joins || admits.by_certificate || admits.token.is_some(),
         "--join needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file"
     );
+    if let Some(program) = &config.care.rebuild_source_with {
+        let about = || format!("--rebuild-source-with {}", program.display());
+        access(program, AccessFlags::X_OK).map_err(io::Error::from).with_context(about)?;
+    }
     Ok(care::Options {
         backup,
         joins,
         admits,
+        rebuild_source_with: config.care.rebuild_source_with.clone(),
         flags: config.care.given.clone(),
         ..Default::default()
     })

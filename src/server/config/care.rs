@@ -1,6 +1,6 @@
 //! Settings of backups and of joining, and what an upgrade check is told about flags.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{
     Error, Url, check,
@@ -16,6 +16,7 @@ pub struct Care {
     /// Peer URLs of the cluster that a member without data joins.
     pub join: Vec<Url>,
     pub join_token_file: Option<PathBuf>,
+    pub rebuild_source_with: Option<PathBuf>,
     /// The names of all flags that were set.
     pub given: Vec<String>,
 }
@@ -42,7 +43,15 @@ pub(super) fn check(raw: &RawConfig) -> Result<Care, Error> {
     if !join.is_empty() && raw.settings().force_new_cluster {
         return Err(Error::JoinForced);
     }
-    Ok(Care { backup, join, join_token_file: file("join-token-file"), given: raw.given() })
+    // Never one that is found in the path.
+    let rebuild_source_with = file("rebuild-source-with").map(|it| Path::new(".").join(it));
+    Ok(Care {
+        backup,
+        join,
+        join_token_file: file("join-token-file"),
+        rebuild_source_with,
+        given: raw.given(),
+    })
 }
 
 /// Whether this program starts with a flag.

@@ -3,13 +3,13 @@
 use prost::Message;
 use serde::Deserialize;
 
-use super::{Error, LeftBehind, names};
+use super::{Error, LeftBehind, names, save::CHOOSY};
 use base::{
     proto::{
         etcddisk::{ConfChange, Entry, Metadata, conf_change::Type},
         etcdserverpb::Member,
     },
-    types::{ClusterId, Identity, MemberId},
+    types::{ClusterId, Identity, MemberId, Version},
 };
 
 /// Types of entries.
@@ -24,6 +24,8 @@ pub struct Membership {
     pub members: Vec<Member>,
     /// Term and index of the last entry.
     pub last: (u64, u64),
+    /// Whether its release refuses snapshots of this one, unless a downgrade is enabled.
+    pub needs_downgrade: bool,
 }
 
 #[derive(Deserialize)]
@@ -60,7 +62,11 @@ impl LeftBehind {
         }
         let identity =
             Identity { cluster: ClusterId(ids.cluster_id), member: MemberId(ids.member_id) };
-        Ok(Membership { identity, members, last: opened.wal.last })
+        let cluster = opened.database.small_bucket(names::CLUSTER)?;
+        let version = cluster.get(names::CLUSTER_VERSION.as_bytes());
+        let version = version.and_then(|it| Version::parse(str::from_utf8(it).ok()?));
+        let needs_downgrade = version == Some(CHOOSY);
+        Ok(Membership { identity, members, last: opened.wal.last, needs_downgrade })
     }
 }
 

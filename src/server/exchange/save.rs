@@ -1,9 +1,13 @@
 //! The tables as etcd's buckets.
 
-use std::io::{Seek, Write};
+use std::{
+    fs::File,
+    io::{self, BufWriter, Seek, Write},
+};
 
 use prost::Message;
 use serde::Serialize;
+use sha2::{Digest, Sha256};
 
 use super::{Error, names};
 use crate::{
@@ -28,9 +32,36 @@ use base::{
 /// The rows of a small bucket.
 type Small = Vec<(Vec<u8>, Vec<u8>)>;
 
+/// It refuses a file of a later release, whereas the earlier ones don't look.
+pub(super) const CHOOSY: Version = Version { major: 3, minor: 6 };
+
 /// Writes the state as an etcd file to `out`, which is empty. Returns the file's size, too.
 pub fn save<W: Write + Seek>(snapshot: &Snapshot, out: W) -> Result<(W, u64), Error> {
-    let members = Members::read(snapshot)?;
+    write(snapshot, Members::read(snapshot)?, out)
+}
+
+/// Writes a whole snapshot, with its digest, that each etcd from 3.4 on restores. `out` is empty,
+/// and writes to `file`.
+pub fn save_for_any(
+    snapshot: &Snapshot,
+    out: impl Write + Seek,
+    mut file: &File,
+) -> Result<(), Error> {
+    let mut members = Members::read(snapshot)?;
+    members.versions.cluster = members.versions.cluster.map(|version| version.min(CHOOSY));
+    write(snapshot, members, BufWriter::new(out))?.0.flush()?;
+    let mut digest = Sha256::new();
+    file.rewind()?;
+    io::copy(&mut file, &mut digest)?;
+    file.write_all(&digest.finalize())?;
+    Ok(file.sync_all()?)
+}
+
+fn write<W: Write + Seek>(
+    snapshot: &Snapshot,
+    members: Members,
+    out: W,
+) -> Result<(W, u64), Error> {
     let mut writer = Writer::new(out)?;
     put_small(&mut writer, names::ALARM, alarms(snapshot)?)?;
     put_small(&mut writer, names::AUTH, auth(snapshot)?)?;

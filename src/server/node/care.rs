@@ -60,7 +60,9 @@ pub struct Options {
     pub flags: Vec<String>,
     /// Whether the data directory is still there.
     pub is_intact: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
-    /// Where a trial restore may be made.
+    /// The program that restores a connected cluster from a snapshot.
+    pub rebuild_source_with: Option<PathBuf>,
+    /// Where a trial restore, or that snapshot, may be made.
     pub scratch: Option<PathBuf>,
 }
 

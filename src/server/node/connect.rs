@@ -24,6 +24,7 @@ mod orders;
 mod passage;
 mod posts;
 mod prefix;
+mod rebuild;
 mod replay;
 mod report;
 mod strangers;
@@ -42,6 +43,7 @@ use tokio::{
 
 pub(crate) use passage::Parts as PassageParts;
 pub use passage::Passage;
+pub(crate) use rebuild::Rebuild;
 
 use self::posts::Posts;
 use crate::{
@@ -53,6 +55,7 @@ use crate::{
         members::ask::{Again, AskError, Leader},
         requests::{propose::Proposer, read::Reader},
         space::Space,
+        state::saver::Saver,
     },
     raft::Raft,
     settings::Settings,
@@ -83,6 +86,8 @@ pub(crate) struct Parts {
     pub(crate) settings: Settings,
     /// Where snapshots are received; `None` when the state is in memory.
     pub(crate) dir: Option<PathBuf>,
+    pub(crate) rebuild: Option<Rebuild>,
+    pub(crate) saver: Saver,
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
     pub(crate) reader: Reader,

@@ -25,6 +25,7 @@ pub(super) fn connectivity(report: &ClusterReport) -> &'static str {
 pub(super) fn stage(standby: &StandbyReport) -> &'static str {
     match standby.stage() {
         Stage::Leaving => "Deleting",
+        _ if !standby.apart.is_empty() && standby.is_rebuilding => "Rebuilding",
         _ if !standby.apart.is_empty() => "OutOfStep",
         Stage::Watched => "Watched",
         Stage::Copying => "Copying",

@@ -124,10 +124,17 @@ pub(super) fn way_back(config: &Config, membership: &Membership) -> String {
     let own = membership.members.iter().find(|member| member.id == membership.identity.member.0);
     let own = own.cloned().unwrap_or_default();
     let endpoint = config.clients.advertise.first().map(ToString::to_string).unwrap_or_default();
+    let etcdctl = format!("etcdctl --endpoints={}", quoted(&endpoint));
+    let downgrade = match membership.needs_downgrade {
+        true => format!(
+            "{etcdctl} downgrade enable 3.6 && until {etcdctl} endpoint status -w json | \
+             grep -q storageVersion...3.6; do sleep 1; done && "
+        ),
+        false => String::new(),
+    };
     format!(
-        "etcdctl --endpoints={} snapshot save {file} && etcdutl snapshot restore {file} \
+        "{downgrade}{etcdctl} snapshot save {file} && etcdutl snapshot restore {file} \
          --data-dir={} --name={} --initial-cluster={} --initial-advertise-peer-urls={}",
-        quoted(&endpoint),
         beside("-etcd"),
         quoted(&own.name),
         quoted(&urls.collect::<Vec<_>>().join(",")),

@@ -1,14 +1,12 @@
 //! `orrery backup restore`: says what it has found, and then makes a data directory or a snapshot.
 
 use std::{
-    fs::File,
-    io::{self, BufWriter, Seek, Write},
+    io,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use indicatif::HumanBytes;
-use sha2::{Digest, Sha256};
 
 use super::{Backup, moment};
 use crate::{
@@ -169,12 +167,9 @@ impl Arguments {
         let beside = std::path::absolute(file).map_err(unwritten)?.with_file_name("");
         let scratch = tempfile::tempdir_in(&beside).map_err(unwritten)?;
         let (storage, revision) = self.fill(plan, restored, scratch.path()).await?;
-        let mut part = tempfile::NamedTempFile::new_in(&beside).map_err(unwritten)?;
-        let (mut out, _) = exchange::save(&storage.snapshot(), BufWriter::new(part.as_file_mut()))
+        let part = tempfile::NamedTempFile::new_in(&beside).map_err(unwritten)?;
+        exchange::save_for_any(&storage.snapshot(), part.as_file(), part.as_file())
             .map_err(failed)?;
-        out.flush().map_err(unwritten)?;
-        drop(out);
-        add_digest(part.as_file_mut()).map_err(unwritten)?;
         part.persist_noclobber(file).map_err(|error| unwritten(error.error))?;
         Ok(revision)
     }
@@ -189,13 +184,4 @@ pub(super) async fn restore(plan: &Plan, storage: &Storage) -> Result<Restoratio
         progress.at(done, all);
     };
     Restoration::of(plan, storage.clone(), &mut count).await.map_err(failed)
-}
-
-/// Ends a file as etcd ends a snapshot.
-fn add_digest(file: &mut File) -> io::Result<()> {
-    let mut digest = Sha256::new();
-    file.rewind()?;
-    io::copy(file, &mut digest)?;
-    file.write_all(&digest.finalize())?;
-    file.sync_all()
 }

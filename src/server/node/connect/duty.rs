@@ -68,6 +68,9 @@ pub(super) struct Progress {
     /// The compaction floor and the users that the source has been given.
     pub(super) floor_there: i64,
     pub(super) users_there: Option<auth::table::State>,
+    /// The operator's program is at work; and why it has failed the last time.
+    pub(super) is_rebuilding: bool,
+    pub(super) not_rebuilt: Option<String>,
 }
 
 impl Progress {
@@ -90,7 +93,8 @@ impl Duty {
             stage if stage.follows() => self.again_and_again(|| self.follow()).await,
             _ if self.has_prefix() => self.again_and_again(|| self.keep_beside()).await,
             _ => {
-                tokio::join!(self.again_and_again(|| self.replay()), self.hold_leases());
+                let replay = self.again_and_again(|| self.replay());
+                tokio::join!(replay, self.hold_leases(), self.keep_rebuilding());
             }
         }
     }

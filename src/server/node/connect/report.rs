@@ -39,7 +39,10 @@ impl Posts {
         }
         report.hindrances = hindrances::find(&report, &here);
         if standby.name == report.name && !standby.apart.is_empty() {
-            report.hindrances.insert(0, steps::apart(&standby));
+            let duty = self.duty(&report.name);
+            let failed = duty.and_then(|duty| duty.progress.borrow().not_rebuilt.clone());
+            let failed = failed.map(|why| format!("--rebuild-source-with has failed: {why}"));
+            report.hindrances.splice(..0, [steps::apart(&standby)].into_iter().chain(failed));
         }
         Ok(report)
     }
@@ -71,6 +74,7 @@ impl Posts {
             (told.compared_revision, told.compared_at) = progress.compared;
             (told.received_bytes, told.copied_bytes) =
                 (progress.received_bytes, progress.copied_bytes);
+            told.is_rebuilding = progress.is_rebuilding;
             told.trouble.clone_from(&progress.trouble);
         }
         Some(told)

@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
+    os::unix::fs::OpenOptionsExt,
     path::PathBuf,
     sync::Arc,
     time::Instant,
@@ -80,16 +81,31 @@ impl Saver {
             file.seek(SeekFrom::Start(0))?;
             Ok((file, size, version))
         });
-        let (file, size, storage_version) =
-            written.await.map_err(|error: exchange::Error| match error {
-                exchange::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    Error::NoRoomToSave
-                }
-                error => Error::Save(error.to_string()),
-            })?;
+        let (file, size, storage_version) = written.await.map_err(unsaved)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
         let digest = Some(Sha256::new());
         Ok(Saved { file, size, sent: 0, digest, storage_version, begun, _slot: slot })
+    }
+
+    /// The same with a name, for any etcd and nobody but this user. Replaces what has that name.
+    pub(crate) async fn save_as(&self, path: PathBuf) -> Result<(), Error> {
+        let snapshot = self.storage.snapshot();
+        let written = off_thread(move || {
+            let mut options = File::options();
+            let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
+            let file = file.open(path)?;
+            exchange::save_for_any(&snapshot, Guarded::new(file.try_clone()?)?, &file)
+        });
+        written.await.map_err(unsaved)
+    }
+}
+
+fn unsaved(error: exchange::Error) -> Error {
+    match error {
+        exchange::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
+            Error::NoRoomToSave
+        }
+        error => Error::Save(error.to_string()),
     }
 }
 

@@ -182,7 +182,10 @@ fn cared(
 }
 
 fn connected(options: &Options, raft: &Raft, told: &Told, node: &Node) -> connect::Parts {
+    let rebuild = options.care.rebuild_source_with.clone().zip(options.care.scratch.clone());
     connect::Parts {
+        rebuild: rebuild.map(|(program, dir)| connect::Rebuild { program, dir }),
+        saver: node.saver.clone(),
         identity: options.identity,
         run: options.epoch,
         settings: options.settings,
