@@ -2,6 +2,7 @@ package interop
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -69,6 +70,25 @@ func TestMembersWhoseDataIsLostOrDamagedComeBackByThemselves(t *testing.T) {
 		expect(t, "alarms", len(must(client.AlarmList(ctx)).Alarms), 0)
 	}
 	expect(t, "what is set aside", len(must(filepath.Glob(c.Members[2].Argument("--data-dir")+"/damaged-*/log/*.log"))), 1)
+}
+
+func TestAMemberThatFailsForWantOfItsDirectoryComesBack(t *testing.T) {
+	t.Parallel()
+	c, flags := prepareHealing(t)
+	check(t, c.StartHealing(append(flags, "--snapshot-count=5")...))
+	// So it is not allowed to leave before it has failed.
+	c.Members[2].Kill()
+	m, client := c.Members[0], newClient(t, c.Members[1].URL())
+	must(client.Put(deadline(t), "kept", "v"))
+	check(t, os.RemoveAll(m.Argument("--data-dir")))
+	eventually(t, patience, "it fails", func() bool {
+		waits(func(ctx context.Context) error { _, err := client.Put(ctx, "k", "v"); return err })
+		return m.Logged("the member can't go on") > 0
+	})
+	logs(t, m, "joining as a new member")
+	c.restart(2)
+	logs(t, m, tookItsPlace)
+	expect(t, "keys", must(newClient(t, m.URL()).Get(deadline(t), "kept")).Count, int64(1))
 }
 
 func TestAMemberThatStoresSomethingElseIsOutvotedOnlyByAMajority(t *testing.T) {

@@ -57,7 +57,13 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
             return Then::Damaged;
         }
         Ended::Damaged => return Then::Damaged,
-        Ended::Failed(reason) => error!(reason, "the member can't go on"),
+        Ended::Failed(reason) => {
+            error!(reason, "the member can't go on");
+            // Nothing is left in which a look at the files could find damage.
+            if !serving.is_intact() {
+                return Then::Damaged;
+            }
+        }
     }
     Then::End(ExitCode::FAILURE)
 }

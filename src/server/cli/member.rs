@@ -122,6 +122,11 @@ impl Serving {
         self.data_dir.begin_recovery(recovery)
     }
 
+    /// Whether the data directory is still there, and this member's.
+    pub(super) fn is_intact(&self) -> bool {
+        self.data_dir.is_intact()()
+    }
+
     /// Ends a member that has stopped by itself: waiting requests are answered, and connections end
     /// as clients expect them to.
     pub(super) async fn close(&self) {
