@@ -31,6 +31,6 @@ $(head -1 /proc/stat)" >&2
 #
 #   compare_puts OTHER ROUNDS
 compare_puts() {
-    make --no-print-directory bench ETCD="$1" ROWS=put ARGS="--rounds $2" |
+    make --no-print-directory bench ETCD="$1" ROWS=put ROUNDS="$2" |
         awk -F ' *[|] *' '{ ratio[$2] = $5 } END { print ratio["per second"], ratio["processor time"] }'
 }

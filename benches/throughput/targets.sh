@@ -18,7 +18,7 @@ rows=("${@:3}")
 
 cost() {
     local before=${BEFORE:?it names the binary of a commit without budgets} figures
-    figures=$(make --no-print-directory bench ORRERY_BIN="$server" ETCD="$before" ROWS=put,get ARGS="--rounds ${ROUNDS:-15}")
+    figures=$(make --no-print-directory bench ORRERY_BIN="$server" ETCD="$before" ROWS=put,get ROUNDS="${ROUNDS:-15}")
     echo "$figures" >&2
     ratio() { awk -F ' *[|] *' -v name="$1" '$2 == name { print $5 }' <<<"$figures"; }
     row 'puts a second without budgets, against the build before' "$(ratio 'per second')" '>=' 0.98 ''
