@@ -158,7 +158,7 @@ func TestAnObjectStoreThatFailsAndLiesCostsNoWrite(t *testing.T) {
 			}
 			b.shipped()
 			expect(t, "the hash", hashOf(t, b.restored(1, "--bump-revision=0"), 0), hashOf(t, b.client, 0))
-			expect(t, "lines", b.Members[0].Logged(`"is_new":true`), 1)
+			expect(t, "lines", b.Members[0].Logged(`"is-new":true`), 1)
 			expect(t, "objects that were written twice", store.Overwritten.Load(), int64(0))
 		})
 	}

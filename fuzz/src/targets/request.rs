@@ -37,6 +37,7 @@ use crate::{
 };
 use base::{
     proto::{
+        care::{CareStatusRequest, HistoryRequest, MomentRequest},
         command::{Command, command::Operation},
         connect::{
             ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
@@ -193,30 +194,29 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
             call.plain::<LeaderRequest>().await
         }
-        "/orrery.Throughput/Show" => call.plain::<ThroughputShowRequest>().await,
-        "/orrery.Throughput/Set" => call.plain::<BudgetsSet>().await,
-        path if path.starts_with("/orrery.Clusters/") => serve_clusters(path, call).await,
         // A library's; it has a message of one string.
         path if path.starts_with("/grpc.health.v1.Health/") => call.plain::<StatusRequest>().await,
-        path => {
-            match (path.strip_prefix("/etcdserverpb.Auth/"), path.strip_prefix("/orrery.Regions/"))
-            {
-                (Some(method), _) => serve_auth(method, call).await,
-                (_, Some(method)) => serve_regions(method, call).await,
-                (None, None) => panic!("the server decodes requests to {path}, and no target does"),
-            }
+        path if path.starts_with("/etcdserverpb.Auth/") => {
+            serve_auth(path.trim_start_matches("/etcdserverpb.Auth/"), call).await
         }
+        path => serve_own(path, call).await,
     }
 }
 
-/// Connected clusters. What is asked for is checked by the leader.
-async fn serve_clusters(path: &str, call: Call) -> Outcome {
-    match path.trim_start_matches("/orrery.Clusters/") {
-        "Add" => call.plain::<ClustersConnectRequest>().await,
-        "List" => call.plain::<ClustersListRequest>().await,
-        "Cutover" | "Rollback" => call.plain::<ClustersSwitchRequest>().await,
-        "Delete" => call.plain::<ClustersDeleteRequest>().await,
-        method => panic!("the server decodes requests to Clusters/{method}, and no target does"),
+/// The services that etcd lacks. What is asked for is checked by the node.
+async fn serve_own(path: &str, call: Call) -> Outcome {
+    match path.trim_start_matches("/orrery.").split_once('/').unwrap_or_default() {
+        ("Regions", method) => serve_regions(method, call).await,
+        ("Clusters", "Add") => call.plain::<ClustersConnectRequest>().await,
+        ("Clusters", "List") => call.plain::<ClustersListRequest>().await,
+        ("Clusters", "Cutover" | "Rollback") => call.plain::<ClustersSwitchRequest>().await,
+        ("Clusters", "Delete") => call.plain::<ClustersDeleteRequest>().await,
+        ("Throughput", "Show") => call.plain::<ThroughputShowRequest>().await,
+        ("Throughput", "Set") => call.plain::<BudgetsSet>().await,
+        ("Care", "Status") => call.plain::<CareStatusRequest>().await,
+        ("Care", "Moment") => call.plain::<MomentRequest>().await,
+        ("Care", "History") => call.plain::<HistoryRequest>().await,
+        _ => panic!("the server decodes requests to {path}, and no target does"),
     }
 }
 
