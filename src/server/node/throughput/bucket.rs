@@ -28,6 +28,10 @@ const FLOWS: u64 = 1024;
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 const CALL_BYTES: usize = 4 << 10;
 
+/// The first in the queue sleeps for at least so long, and then all pass that are paid for. Writes
+/// that come together share their rounds of Raft and of the disk, and leave more to other tenants.
+const GRAIN: Duration = Duration::from_millis(25);
+
 /// How soon the first in the queue notices that the rate has changed.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -136,8 +140,7 @@ impl Bucket {
                 }
             };
             match short_for {
-                // The clock must have moved, even where the level is exactly 0.
-                Some(time) => sleep(time.clamp(Duration::from_micros(1), LOOK)).await,
+                Some(time) => sleep(time.clamp(GRAIN, LOOK)).await,
                 None => waiting.is_first.notified().await,
             }
         }
@@ -232,9 +235,18 @@ mod tests {
         let (bucket, begun) = (empty(1000.0), Instant::now());
         bucket.correct(2000.0);
         join_all((0..300).map(|_| bucket.take((0, 0), || 10.0))).await;
-        assert_eq!(begun.elapsed().as_millis() / 100, 49);
+        assert!((4990..=4990 + GRAIN.as_millis()).contains(&begun.elapsed().as_millis()));
         let (rate, is_hungry) = bucket.read(begun.elapsed());
         assert_eq!(((rate / 100.0) as u32, is_hungry), (10, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn those_who_wait_pass_in_groups() {
+        let bucket = empty(10_000.0);
+        let passed = |_| async { bucket.take((0, 0), || 5.0).await.map(|_| Instant::now()) };
+        let mut moments = join_all((0..2000).map(passed)).await;
+        moments.dedup();
+        assert!((39..=41).contains(&moments.len()), "{}", moments.len());
     }
 
     #[tokio::test(start_paused = true)]
