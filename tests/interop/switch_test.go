@@ -19,10 +19,11 @@ import (
 
 // load is clients that write, read what they have written, and watch, while a test moves their store.
 type load struct {
-	t      *testing.T
-	client *clientv3.Client
-	stop   context.CancelFunc
-	ended  sync.WaitGroup
+	t       *testing.T
+	client  *clientv3.Client
+	writing context.Context
+	stop    context.CancelFunc
+	ended   sync.WaitGroup
 
 	mutex sync.Mutex
 	// The keys of writes that were acknowledged, and of events, by revision.
@@ -32,7 +33,7 @@ type load struct {
 
 func startLoad(t *testing.T, endpoints []string) *load {
 	ctx, stop := context.WithCancel(deadline(t))
-	l := &load{t: t, client: newClient(t, endpoints...), stop: stop,
+	l := &load{t: t, client: newClient(t, endpoints...), writing: ctx, stop: stop,
 		acknowledged: map[int64]string{}, seen: map[int64]string{}}
 	first := must(l.client.Get(ctx, "none")).Header.Revision + 1
 	events := l.client.Watch(deadline(t), "", clientv3.WithPrefix(), clientv3.WithRev(first))
@@ -46,16 +47,22 @@ func startLoad(t *testing.T, endpoints []string) *load {
 			l.mutex.Unlock()
 		}
 	}()
-	for writer := range 4 {
+	l.addWriters(4)
+	t.Cleanup(func() { stop(); l.ended.Wait() })
+	return l
+}
+
+// addWriters adds some that write up to a hundred times a second each.
+func (l *load) addWriters(count int) {
+	for range count {
+		name := rand.Uint64()
 		l.ended.Go(func() {
-			for n := 0; ctx.Err() == nil; n++ {
-				l.write(fmt.Sprint("load/", writer, "/", n))
+			for n := 0; l.writing.Err() == nil; n++ {
+				l.write(fmt.Sprint("load/", name, "/", n))
 				time.Sleep(10 * time.Millisecond)
 			}
 		})
 	}
-	t.Cleanup(func() { stop(); l.ended.Wait() })
-	return l
 }
 
 func (l *load) write(key string) {
@@ -169,6 +176,24 @@ func TestAStandbyTakesOverTheSourcesAddress(t *testing.T) {
 	etcds.Kill()
 	l.goesOn()
 	l.finish()
+}
+
+func TestARollbackHoldsBackClientsThatOutrunTheSource(t *testing.T) {
+	t.Parallel()
+	old, w := startEtcd(t), startWatcher(t, 1)
+	// So far away, it takes 160 revisions a second at most.
+	link := startRelay(t, old.Members[0].Client.Address(), 50*time.Millisecond)
+	w.standBy(sourceAt(link.address()))
+	w.order("cutover", "--quiet-for=0s")
+	l := startLoad(t, w.Endpoints())
+	l.addWriters(2)
+	for range 10 {
+		l.goesOn()
+	}
+	w.order("rollback")
+	l.goesOn()
+	l.finish()
+	expect(t, "failures", fmt.Sprint(l.failures), "[]")
 }
 
 func TestCutoverNamesWhoWritesPastIt(t *testing.T) {

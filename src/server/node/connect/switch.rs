@@ -4,11 +4,14 @@
 //! the same last revision and leases, and one command changes sides. If anything fails behind the
 //! fence, it is lifted, by this leader or the next, and writes go where they went before.
 
+mod fences;
+
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use self::fences::Fences;
 use super::{Parts, compare::Verdict, duty::Duty, trouble::Trouble};
 use crate::{node::Freshness, source::Link};
 use base::proto::{
@@ -27,12 +30,10 @@ const DRAIN_MAX: Duration = Duration::from_millis(1500);
 pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 /// How long a rollback lets writes wait for a source that is behind, and then lets them go on
-/// before it tries again. The source gains on them each time.
-const SHORT_FENCE: Duration = Duration::from_millis(350);
-const BETWEEN_FENCES: Duration = Duration::from_millis(150);
-
-/// Such fences before the one that lasts as long as it must: a source may be far away.
-const SHORT_FENCES_MAX: usize = 20;
+/// before it tries again. That is enough for those that have waited, and for few others: clients
+/// that make up for lost time would undo what the source has gained.
+const SHORT_FENCE: Duration = Duration::from_millis(500);
+const BETWEEN_FENCES: Duration = Duration::from_millis(50);
 
 /// Comparisons that may come to no verdict: a compaction has come in between.
 const COMPARISONS_MAX: usize = 3;
@@ -112,19 +113,23 @@ impl Duty {
     pub(super) async fn check_rollback(&self, link: &Link) -> Result<(), Trouble> {
         self.until_replayed(self.head(), CATCH_UP_MAX).await?;
         self.push_users(link).await?;
-        self.require_same(link).await?;
-        self.until_replayed(self.head(), CATCH_UP_MAX).await
+        self.require_same(link).await
     }
 
     pub(super) async fn roll_back(&self, link: &Link) -> Result<Switched, Trouble> {
-        for _ in 0..SHORT_FENCES_MAX {
+        let mut fences = Fences::default();
+        loop {
             match self.roll_back_within(link, SHORT_FENCE).await {
-                Err(Trouble::Behind(..)) => self.parts.lift_fence().await?,
+                Err(Trouble::Behind(..)) => {}
                 done => return done,
             }
+            let lag = self.head() - self.progress.borrow().confirmed;
+            self.parts.lift_fence().await?;
             sleep(BETWEEN_FENCES).await;
+            if !fences.go_on(lag) {
+                return self.roll_back_within(link, FENCE_MAX).await;
+            }
         }
-        self.roll_back_within(link, FENCE_MAX).await
     }
 
     /// `catching_up` is how long the source may take for the revisions that it lacks.
