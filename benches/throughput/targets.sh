@@ -7,6 +7,7 @@
 #   tenants     three tenants and an admin, and a budget that changes (5 minutes)
 #   api-server  a real control plane as the noisy one (3 minutes)
 #   cost        puts and gets without budgets, against the build that BEFORE names (12 minutes; ROUNDS=15)
+#   counted     the same in instructions, which needs valgrind (4 minutes)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -14,7 +15,7 @@ table=benches/throughput/RESULTS.md
 . benches/rows.sh
 server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")
-[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server cost)
+[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server cost counted)
 
 cost() {
     local before=${BEFORE:?it names the binary of a commit without budgets} figures
@@ -25,9 +26,20 @@ cost() {
     row 'linearizable gets, the same' "$(ratio 'linearizable: per second')" '>=' 0.98 ''
 }
 
+counted() {
+    command -v valgrind >/dev/null || { echo 'SKIPPED counted: valgrind is not installed'; return; }
+    local before=${BEFORE:?it names the binary of a commit without budgets} figures
+    count() { benches/throughput/instructions.sh "$1" "$(dirname "$etcd")/benchmark"; }
+    figures="$(count "$before") $(count "$server")"
+    echo "Instructions of a put and of a get, before and now: $figures" >&2
+    ratio() { awk -v at="$1" '{ printf "%.3f", $at / $(at + 2) }' <<<"$figures"; }
+    row 'puts for as many instructions, against the build before' "$(ratio 1)" '>=' 0.98 ''
+    row 'gets for as many instructions' "$(ratio 2)" '>=' 0.98 ''
+}
+
 for name in "${rows[@]}"; do
     case $name in
-    cost) cost ;;
+    cost | counted) "$name" ;;
     *) rows_of throughput -server "$server" -etcd "$etcd" "$name" ;;
     esac
 done

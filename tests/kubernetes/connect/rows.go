@@ -92,7 +92,19 @@ func switchAgainAndAgain(s *sides, t *traffic) (longest [2]time.Duration, err er
 	return longest, nil
 }
 
+// measureMixed spares the API server half of the writes, which the stores must still take.
+func measureMixed(ctx context.Context, s *sides) error {
+	s.direct = s.rate / 2
+	return measureSwitches(ctx, s)
+}
+
 func measureSwitches(ctx context.Context, s *sides) error {
+	row := row
+	if s.direct > 0 {
+		row = func(what string, value any, relation string, target any, unit string) {
+			members.PrintRow("mixed: "+what, value, relation, target, unit)
+		}
+	}
 	return moving(ctx, s, func(t *traffic) error {
 		// What the API server has counted: failed requests to the store, and caches that were filled anew.
 		counted := func() (failed, relisted int64, err error) {
@@ -104,13 +116,13 @@ func measureSwitches(ctx context.Context, s *sides) error {
 		if err != nil || relistedBefore == 0 {
 			return fmt.Errorf("the API server does not count its caches: %v", err)
 		}
-		begun := time.Now()
+		begun, directBefore := time.Now(), t.direct.Load()
 		longest, err := switchAgainAndAgain(s, t)
 		if err != nil {
 			return err
 		}
 		_, writes := t.longestGap(begun)
-		rate := float64(writes) / time.Since(begun).Seconds()
+		rate := float64(int64(writes)+t.direct.Load()-directBefore) / time.Since(begun).Seconds()
 		failed, relisted, err := counted()
 		report, unshown := s.tool.Report("show")
 		if err = errors.Join(err, unshown, t.finish(ctx)); err != nil {

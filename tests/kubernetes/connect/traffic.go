@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"iter"
 	"log"
 	"strconv"
 	"strings"
@@ -36,6 +37,8 @@ type traffic struct {
 	// Requests that failed, acknowledged writes that were not there afterwards, events that were lost or
 	// repeated, and watches of the informer that ended.
 	failed, lost, wrongEvents, relisted atomic.Int64
+	// Writes that were acknowledged to those who go past the API server.
+	direct atomic.Int64
 
 	mutex        sync.Mutex
 	acknowledged []time.Time
@@ -61,15 +64,28 @@ func startTraffic(ctx context.Context, client *kubernetes.Clientset, maps typed.
 	cache.WaitForCacheSync(ctx.Done(), informer.HasSynced)
 	var writing context.Context
 	writing, t.stop = context.WithCancel(ctx)
-	for writer := range s.rate / writesEach {
+	var counters []*corev1.ConfigMap
+	for writer := range (s.rate - s.direct) / writesEach {
 		name := metav1.ObjectMeta{Name: fmt.Sprint("counter-", writer)}
 		counter, err := maps.Create(ctx, &corev1.ConfigMap{ObjectMeta: name}, metav1.CreateOptions{})
 		if err != nil {
 			return nil, err
 		}
+		counters = append(counters, counter)
+	}
+	for _, counter := range counters {
 		t.ended.Go(func() { t.count(ctx, writing, counter) })
 	}
-	return t, nil
+	return t, t.startDirect(ctx, writing, s)
+}
+
+// turns come by the clock until the writing ends, so those that a switch has held up are made up for.
+func turns(writing context.Context) iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for n, begun := 0, time.Now(); writing.Err() == nil && yield(n); n++ {
+			time.Sleep(time.Until(begun.Add(time.Duration(n+1) * time.Second / writesEach)))
+		}
+	}
 }
 
 func number(counter *corev1.ConfigMap) int {
@@ -94,9 +110,8 @@ func (t *traffic) sees(before, now any) {
 
 // count writes each number on top of the version that was acknowledged last, so a lost one shows at once.
 func (t *traffic) count(ctx, writing context.Context, counter *corev1.ConfigMap) {
-	maps, turns := t.maps, time.NewTicker(time.Second/writesEach)
-	defer turns.Stop()
-	for ; writing.Err() == nil; <-turns.C {
+	maps := t.maps
+	for range turns(writing) {
 		next := counter.DeepCopy()
 		next.Data = map[string]string{"number": strconv.Itoa(number(counter) + 1)}
 		written, err := maps.Update(ctx, next, metav1.UpdateOptions{})
