@@ -28,9 +28,10 @@ cost() {
 
 counted() {
     command -v valgrind >/dev/null || { echo 'SKIPPED counted: valgrind is not installed'; return; }
-    local before=${BEFORE:?it names the binary of a commit without budgets} figures
-    count() { benches/throughput/instructions.sh "$1" "$(dirname "$etcd")/benchmark"; }
-    figures="$(count "$before") $(count "$server")"
+    local before=${BEFORE:?it names the binary of a commit without budgets} peers figures
+    peers=$(tests/interop/build-peers.sh benchmark)
+    figures=$(benches/throughput/instructions.sh "$before" "$peers/benchmark")
+    figures+=" $(benches/throughput/instructions.sh "$server" "$peers/benchmark")"
     echo "Instructions of a put and of a get, before and now: $figures" >&2
     ratio() { awk -v at="$1" '{ printf "%.3f", $at / $(at + 2) }' <<<"$figures"; }
     row 'puts for as many instructions, against the build before' "$(ratio 1)" '>=' 0.98 ''
