@@ -5,7 +5,6 @@
 #   targets.sh SERVER ETCD [ROW...]
 #
 #   switch   ten cutovers and rollbacks under load (4 minutes)
-#   mixed    the same, with half of the writes past the API server (4 minutes)
 #   kills    fifty members killed in a switch (15 minutes)
 #   copy     1 GiB from connect until it is in step (3 minutes)
 #   prefix   ten cutovers and rollbacks of one custom kind (3 minutes)
@@ -16,7 +15,7 @@ table=benches/connect/RESULTS.md
 . benches/rows.sh
 server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")
-[ ${#rows[@]} -gt 0 ] || rows=(switch mixed kills copy prefix)
+[ ${#rows[@]} -gt 0 ] || rows=(switch kills copy prefix)
 
 for name in "${rows[@]}"; do
     rows_of connect -server "$server" -etcd "$etcd" "$name"

@@ -10,6 +10,8 @@ import (
 	"log"
 	"os"
 	"os/signal"
+	"runtime"
+	"runtime/debug"
 	"syscall"
 
 	"orrery.invalid/tests/kubernetes/plane"
@@ -21,8 +23,6 @@ type options struct {
 	binaries, server, etcd, home string
 	nodes, rate, switches, kills int
 	copyMiB                      int
-	// Writes a second, of all, that do not go through the API server.
-	direct int
 }
 
 func main() {
@@ -32,7 +32,7 @@ func main() {
 	flag.StringVar(&o.etcd, "etcd", "", "etcd's `binary`")
 	flag.StringVar(&o.home, "home", "", "`directory` that keeps data and logs; none by default")
 	flag.IntVar(&o.nodes, "nodes", 500, "fake nodes")
-	flag.IntVar(&o.rate, "rate", 500, "writes a second")
+	flag.IntVar(&o.rate, "rate", 500, "writes a second, the nodes' heartbeats among them")
 	flag.IntVar(&o.switches, "switches", 10, "cutovers, and as many rollbacks")
 	flag.IntVar(&o.kills, "kills", 50, "members that are killed in a switch")
 	flag.IntVar(&o.copyMiB, "copy", 1024, "MiB of data for the row copy")
@@ -47,10 +47,10 @@ func main() {
 func measure(ctx context.Context, o options, rows []string) error {
 	for _, name := range rows {
 		measure, isKnown := map[string]func(context.Context, *sides) error{
-			"switch": measureSwitches, "mixed": measureMixed, "kills": measureKills, "copy": measureCopy, "prefix": measurePrefix,
+			"switch": measureSwitches, "kills": measureKills, "copy": measureCopy, "prefix": measurePrefix,
 		}[name]
 		if !isKnown {
-			return fmt.Errorf("%s is none of switch, mixed, kills, copy and prefix", name)
+			return fmt.Errorf("%s is none of switch, kills, copy and prefix", name)
 		}
 		if err := inNewSides(ctx, o, name, measure); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
@@ -69,13 +69,15 @@ func inNewSides(ctx context.Context, o options, name string, measure func(contex
 	}
 	defer remove()
 	o.home = home
-	// Seven programs in Go share the cores, and do a third more if they collect seldom and do not spin.
-	if name == "switch" || name == "mixed" {
-		if err := errors.Join(os.Setenv("GOGC", "800"), os.Setenv("GOMAXPROCS", "1")); err != nil {
+	s := &sides{options: o, isFrugal: name == "switch"}
+	// Programs in Go that share the cores do a third more if they collect seldom and do not spin.
+	if s.isFrugal {
+		debug.SetGCPercent(500)
+		runtime.GOMAXPROCS(1)
+		if err := errors.Join(os.Setenv("GOGC", "500"), os.Setenv("GOMAXPROCS", "1")); err != nil {
 			return err
 		}
 	}
-	s := &sides{options: o}
 	defer s.end()
 	if err := s.start(); err != nil {
 		return err

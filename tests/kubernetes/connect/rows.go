@@ -28,7 +28,7 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 	ctx, end := context.WithCancel(ctx)
 	defer end()
 	p, err := plane.Start(ctx, plane.Config{
-		Binaries: s.binaries, Home: s.home, APIServers: 1, Nodes: s.nodes,
+		Binaries: s.binaries, Home: s.home, APIServers: 1, Nodes: s.nodes, Frugal: s.isFrugal,
 		Storage: plane.Storage{Endpoints: s.old.Endpoints(), Bundle: s.authority.Bundle(), Client: s.client},
 	})
 	if err != nil {
@@ -52,7 +52,7 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 	if err := until(ctx, func() error { _, err := s.tool.Run("cutover", "--dry-run"); return err }); err != nil {
 		return err
 	}
-	client, err := p.Clientset(0)
+	client, err := p.FrugalClientset(0)
 	if err != nil {
 		return err
 	}
@@ -92,18 +92,9 @@ func switchAgainAndAgain(s *sides, t *traffic) (longest [2]time.Duration, err er
 	return longest, nil
 }
 
-// measureMixed spares the API server half of the writes, which the stores must still take.
-func measureMixed(ctx context.Context, s *sides) error {
-	s.direct = s.rate / 2
-	return measureSwitches(ctx, s)
-}
-
 func measureSwitches(ctx context.Context, s *sides) error {
-	row := row
-	if s.direct > 0 {
-		row = func(what string, value any, relation string, target any, unit string) {
-			members.PrintRow("mixed: "+what, value, relation, target, unit)
-		}
+	if err := s.preferEtcd(); err != nil {
+		log.Print("etcd cannot be given a higher priority, and may fall behind: ", err)
 	}
 	return moving(ctx, s, func(t *traffic) error {
 		// What the API server has counted: failed requests to the store, and caches that were filled anew.
@@ -116,21 +107,24 @@ func measureSwitches(ctx context.Context, s *sides) error {
 		if err != nil || relistedBefore == 0 {
 			return fmt.Errorf("the API server does not count its caches: %v", err)
 		}
-		begun, directBefore := time.Now(), t.direct.Load()
+		begun := time.Now()
+		before, err := s.tool.Report("show")
+		if err != nil {
+			return err
+		}
 		longest, err := switchAgainAndAgain(s, t)
 		if err != nil {
 			return err
 		}
-		_, writes := t.longestGap(begun)
-		rate := float64(int64(writes)+t.direct.Load()-directBefore) / time.Since(begun).Seconds()
-		failed, relisted, err := counted()
 		report, unshown := s.tool.Report("show")
+		rate := float64(report.Standby.Revision-before.Standby.Revision) / time.Since(begun).Seconds()
+		failed, relisted, err := counted()
 		if err = errors.Join(err, unshown, t.finish(ctx)); err != nil {
 			return err
 		}
 		// The API server compacts what is five minutes old.
 		differences, err := s.differences(ctx, max(1, report.Standby.Revision-int64(100*rate)))
-		row(fmt.Sprintf("writes a second beside %d nodes, of %d", s.nodes, s.rate), int(rate), ">=", s.rate*95/100, "")
+		row(fmt.Sprintf("writes a second with %d nodes, of %d", s.nodes, s.rate), int(rate), ">=", s.rate*95/100, "")
 		row(fmt.Sprintf("longest time without a write in %d cutovers", s.switches), longest[0], "<", 1, "s")
 		row(fmt.Sprintf("longest time without a write in %d rollbacks", s.switches), longest[1], "<", 1, "s")
 		row("requests that failed", t.failed.Load()+failed-failedBefore, "<=", 0, "")

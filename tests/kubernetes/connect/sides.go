@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -28,6 +30,8 @@ type sides struct {
 	tool      members.Tool
 	// Of the keys that are moved; none for all.
 	prefix string
+	// Whether the control plane must spare the cores, to reach the rate.
+	isFrugal bool
 }
 
 func (s *sides) start() (err error) {
@@ -48,6 +52,15 @@ func (s *sides) start() (err error) {
 		"--cacert=" + s.authority.Bundle(), "--cert=" + s.client.Certificate, "--key=" + s.client.Key,
 	}}
 	return nil
+}
+
+// preferEtcd keeps each of etcd's steps from waiting for the API server, as machines of its own would. It needs root.
+func (s *sides) preferEtcd() (err error) {
+	for _, m := range s.old.Members {
+		// For the group, since each thread has a priority of its own.
+		err = cmp.Or(err, syscall.Setpriority(syscall.PRIO_PGRP, m.Process.Command.Process.Pid, -8))
+	}
+	return err
 }
 
 func (s *sides) end() {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"iter"
 	"log"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -18,9 +19,12 @@ import (
 	"k8s.io/client-go/kubernetes"
 	typed "k8s.io/client-go/kubernetes/typed/core/v1"
 	"k8s.io/client-go/tools/cache"
+
+	"orrery.invalid/tests/kubernetes/plane"
 )
 
-// Each writer counts in a ConfigMap of its own, so often in a second.
+// Each writer counts in so many ConfigMaps of its own, in each once a second. If it wrote one again before the API
+// server's cache had it, that would read it from the store first.
 const writesEach = 5
 
 const namespace = "default"
@@ -37,8 +41,6 @@ type traffic struct {
 	// Requests that failed, acknowledged writes that were not there afterwards, events that were lost or
 	// repeated, and watches of the informer that ended.
 	failed, lost, wrongEvents, relisted atomic.Int64
-	// Writes that were acknowledged to those who go past the API server.
-	direct atomic.Int64
 
 	mutex        sync.Mutex
 	acknowledged []time.Time
@@ -65,18 +67,22 @@ func startTraffic(ctx context.Context, client *kubernetes.Clientset, maps typed.
 	var writing context.Context
 	writing, t.stop = context.WithCancel(ctx)
 	var counters []*corev1.ConfigMap
-	for writer := range (s.rate - s.direct) / writesEach {
-		name := metav1.ObjectMeta{Name: fmt.Sprint("counter-", writer)}
+	for n := range s.rate - s.nodes/plane.HeartbeatSeconds {
+		name := metav1.ObjectMeta{Name: fmt.Sprint("counter-", n)}
 		counter, err := maps.Create(ctx, &corev1.ConfigMap{ObjectMeta: name}, metav1.CreateOptions{})
 		if err != nil {
 			return nil, err
 		}
 		counters = append(counters, counter)
 	}
-	for _, counter := range counters {
-		t.ended.Go(func() { t.count(ctx, writing, counter) })
+	for own := range slices.Chunk(counters, writesEach) {
+		t.ended.Go(func() {
+			for n := range turns(writing) {
+				own[n%len(own)] = t.count(ctx, own[n%len(own)])
+			}
+		})
 	}
-	return t, t.startDirect(ctx, writing, s)
+	return t, nil
 }
 
 // turns come by the clock until the writing ends, so those that a switch has held up are made up for.
@@ -108,30 +114,28 @@ func (t *traffic) sees(before, now any) {
 	t.seen[counter.Name] = number(counter)
 }
 
-// count writes each number on top of the version that was acknowledged last, so a lost one shows at once.
-func (t *traffic) count(ctx, writing context.Context, counter *corev1.ConfigMap) {
-	maps := t.maps
-	for range turns(writing) {
-		next := counter.DeepCopy()
-		next.Data = map[string]string{"number": strconv.Itoa(number(counter) + 1)}
-		written, err := maps.Update(ctx, next, metav1.UpdateOptions{})
-		if err == nil {
-			counter = written
-			t.mutex.Lock()
-			t.acknowledged, t.written[counter.Name] = append(t.acknowledged, time.Now()), number(counter)
-			t.mutex.Unlock()
-			continue
-		}
-		stored, unread := maps.Get(ctx, counter.Name, metav1.GetOptions{})
-		isRewritten := t.rewrites && apierrors.IsConflict(err) && unread == nil && number(stored) == number(counter)
-		if !isRewritten && t.failed.Add(1) <= 3 {
-			log.Print("a write has failed: ", err)
-		}
-		if unread == nil {
-			t.lost.Add(int64(max(0, number(counter)-number(stored))))
-			counter = stored
-		}
+// count writes the next number on top of the version that was acknowledged last, so a lost one shows at once. It
+// returns the version to go on from.
+func (t *traffic) count(ctx context.Context, counter *corev1.ConfigMap) *corev1.ConfigMap {
+	next := counter.DeepCopy()
+	next.Data = map[string]string{"number": strconv.Itoa(number(counter) + 1)}
+	written, err := t.maps.Update(ctx, next, metav1.UpdateOptions{})
+	if err == nil {
+		t.mutex.Lock()
+		defer t.mutex.Unlock()
+		t.acknowledged, t.written[written.Name] = append(t.acknowledged, time.Now()), number(written)
+		return written
 	}
+	stored, unread := t.maps.Get(ctx, counter.Name, metav1.GetOptions{})
+	isRewritten := t.rewrites && apierrors.IsConflict(err) && unread == nil && number(stored) == number(counter)
+	if !isRewritten && t.failed.Add(1) <= 3 {
+		log.Print("a write has failed: ", err)
+	}
+	if unread != nil {
+		return counter
+	}
+	t.lost.Add(int64(max(0, number(counter)-number(stored))))
+	return stored
 }
 
 // longestGap is the longest time without an acknowledged write since a moment, and how many there were.

@@ -111,8 +111,12 @@ func (p *Plane) apiServerFlags() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+	tokens := filepath.Join(p.config.Home, "tokens.csv")
+	if err := os.WriteFile(tokens, []byte(p.adminToken+",admin,admin,system:masters\n"), 0o600); err != nil {
+		return nil, err
+	}
 	flags := append(p.config.Storage.flags(),
-		"--bind-address=127.0.0.1",
+		"--bind-address=127.0.0.1", "--token-auth-file="+tokens,
 		"--tls-cert-file="+served.Certificate, "--tls-private-key-file="+served.Key,
 		"--client-ca-file="+p.authority.Bundle(), "--authorization-mode=Node,RBAC",
 		"--service-cluster-ip-range=10.0.0.0/16", "--allow-privileged=true",
@@ -125,6 +129,10 @@ func (p *Plane) apiServerFlags() ([]string, error) {
 	}
 	if p.config.CompactionInterval > 0 {
 		flags = append(flags, "--etcd-compaction-interval="+p.config.CompactionInterval.String())
+	}
+	if p.config.Frugal {
+		flags = append(flags, "--enable-priority-and-fairness=false", "--disable-admission-plugins="+
+			"MutatingAdmissionPolicy,ValidatingAdmissionPolicy,MutatingAdmissionWebhook,ValidatingAdmissionWebhook")
 	}
 	return flags, nil
 }

@@ -17,8 +17,9 @@ import (
 var stages []byte
 
 const (
-	// As of a kubelet: it renews its lease four times in this time.
-	nodeLeaseSeconds = 40
+	// HeartbeatSeconds is how often a node renews its lease, as a kubelet does.
+	HeartbeatSeconds = 10
+	nodeLeaseSeconds = 4 * HeartbeatSeconds
 	nodesPatience    = 5 * time.Minute
 )
 

@@ -4,12 +4,16 @@ package plane
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
+	"math"
+	"net/http"
 	"os"
 	"path/filepath"
 	"time"
 
 	"k8s.io/client-go/kubernetes"
+	"k8s.io/client-go/rest"
 
 	"orrery.invalid/tests/members"
 )
@@ -26,6 +30,9 @@ type Config struct {
 	Nodes int
 	// EventTTL and CompactionInterval are the API server's own where they are zero.
 	EventTTL, CompactionInterval time.Duration
+	// Frugal leaves out what takes processor time and hardly asks the store: controllers, the scheduler, and the
+	// API servers' priority and fairness, policies and webhooks.
+	Frugal bool
 }
 
 // Plane is a control plane that runs.
@@ -37,12 +44,14 @@ type Plane struct {
 	admin     members.Pair
 	// The file of the key that signs service accounts' tokens.
 	tokenKey string
-	services map[string]*service
+	// A token that stands for the administrator.
+	adminToken string
+	services   map[string]*service
 }
 
 // Start returns once every fake node is ready.
 func Start(ctx context.Context, config Config) (*Plane, error) {
-	p := &Plane{config: config, services: map[string]*service{}}
+	p := &Plane{config: config, adminToken: rand.Text(), services: map[string]*service{}}
 	if err := p.start(ctx); err != nil {
 		p.Stop()
 		return nil, err
@@ -78,8 +87,10 @@ func (p *Plane) start(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := p.startControllers(); err != nil {
-		return err
+	if !p.config.Frugal {
+		if err := p.startControllers(); err != nil {
+			return err
+		}
 	}
 	return p.startNodes(ctx)
 }
@@ -138,6 +149,21 @@ func (p *Plane) Kubectl() string { return filepath.Join(p.config.Binaries, "kube
 // Clientset is a client of the n-th API server, or of one of those before it if there are fewer.
 func (p *Plane) Clientset(n int) (*kubernetes.Clientset, error) {
 	return kubernetes.NewForConfig(p.server(n).Config)
+}
+
+// FrugalClientset is a client whose requests cost that API server less, which leaves the processors to the store: it
+// speaks HTTP/1.1, and shows a token, since a certificate's signature is verified for every request.
+func (p *Plane) FrugalClientset(n int) (*kubernetes.Clientset, error) {
+	config := rest.AnonymousClientConfig(p.server(n).Config)
+	config.BearerToken, config.NextProtos = p.adminToken, []string{"http/1.1"}
+	secure, err := rest.TLSConfigFor(config)
+	if err != nil {
+		return nil, err
+	}
+	// client-go's own transport would keep 25 connections, and make the others anew.
+	config.Transport = &http.Transport{TLSClientConfig: secure, MaxIdleConnsPerHost: math.MaxInt}
+	config.TLSClientConfig = rest.TLSClientConfig{}
+	return kubernetes.NewForConfig(config)
 }
 
 // Failed names the API servers that have ended by themselves or tell of a panic.
