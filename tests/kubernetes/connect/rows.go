@@ -80,13 +80,17 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 func switchAgainAndAgain(s *sides, t *traffic) (longest [2]time.Duration, err error) {
 	for n := range 2 * s.switches {
 		since := time.Now()
-		report, err := s.tool.Report(switches[n%2]...)
+		var report members.Report
+		machine := members.WatchMachine(s.home, func() {
+			report, err = s.tool.Report(switches[n%2]...)
+			time.Sleep(between)
+		})
 		if err != nil {
 			return longest, err
 		}
-		time.Sleep(between)
 		gap, writes := t.longestGap(since)
-		log.Printf("%s %d writes in %.1f s, none for %v", report.Steps[0], writes, time.Since(since).Seconds(), gap.Round(time.Millisecond))
+		log.Printf("%s %d writes in %.1f s, none for %v; %s",
+			report.Steps[0], writes, time.Since(since).Seconds(), gap.Round(time.Millisecond), machine)
 		longest[n%2] = max(longest[n%2], gap)
 	}
 	return longest, nil
@@ -210,7 +214,19 @@ func measureCopy(ctx context.Context, s *sides) error {
 		return err
 	}
 	row("connect to the first report", time.Since(begun), "<", 3, "s")
-	err = s.untilCompared(ctx, revision)
-	row(fmt.Sprintf("%d MiB in step, with equal hashes", s.copyMiB), time.Since(begun), "<", 60, "s")
-	return err
+	err = until(ctx, func() error {
+		report, err := s.tool.Report("show")
+		if err == nil && (report.Standby.State != "Standby" || report.Standby.Revision < revision) {
+			err = fmt.Errorf("not in step at %d: %+v", revision, report.Standby)
+		}
+		return err
+	})
+	inStep := time.Since(begun)
+	// Not timed with it: that is mostly etcd, which reads all its file again, and from the disk if it must.
+	if err = errors.Join(err, s.untilCompared(ctx, revision)); err != nil {
+		return err
+	}
+	log.Printf("the hashes were found equal after %.0f s", time.Since(begun).Seconds())
+	row(fmt.Sprintf("%d MiB in step", s.copyMiB), inStep, "<", 60, "s")
+	return nil
 }

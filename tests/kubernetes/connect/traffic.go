@@ -127,8 +127,11 @@ func (t *traffic) count(ctx context.Context, counter *corev1.ConfigMap) *corev1.
 		return written
 	}
 	stored, unread := t.maps.Get(ctx, counter.Name, metav1.GetOptions{})
-	isRewritten := t.rewrites && apierrors.IsConflict(err) && unread == nil && number(stored) == number(counter)
-	if !isRewritten && t.failed.Add(1) <= 3 {
+	if t.rewrites && apierrors.IsConflict(err) && unread == nil && number(stored) == number(counter) {
+		// At once, as controllers do.
+		return t.count(ctx, stored)
+	}
+	if t.failed.Add(1) <= 3 {
 		log.Print("a write has failed: ", err)
 	}
 	if unread != nil {
