@@ -27,6 +27,14 @@ $(head -1 /proc/stat)" >&2
     done <<<"$figures"
 }
 
+# Writes a program that starts a server with further flags.
+#
+#   with_flags FILE SERVER FLAG...
+with_flags() {
+    printf '#!/bin/bash\nexec %q "$@"%s\n' "$2" "$(printf ' %q' "${@:3}")" >"$1"
+    chmod +x "$1"
+}
+
 # Puts in a second and the processor time of one, against another build: two numbers.
 #
 #   compare_puts OTHER ROUNDS

@@ -101,7 +101,7 @@ writes-targets: ## what becomes of writes when a leader is lost, beside what may
 connect-targets: ## a control plane that moves here from etcd and back, beside what may happen (ROWS=switch,kills,copy,prefix; half an hour)
 	@server=$(SHIPPED_BIN) && benches/connect/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
-throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost,counted; BEFORE=binary; a quarter of an hour)
+throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost; BEFORE=binary; a quarter of an hour)
 	@server=$(SHIPPED_BIN) && benches/throughput/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
 care-targets: ## backups, undo, healing and the page, beside what they may take (ROWS=lost,azure,large,undo,heal,page,cost; KEEP=dir; half an hour)

@@ -25,8 +25,7 @@ cost() {
     dir=$(mktemp -d -t orrery-care-XXXXXX)
     trap 'rm -rf "$dir"' EXIT
     head -c 32 /dev/urandom >"$dir/key"
-    printf '#!/bin/bash\nexec %q "$@" --backup-to=%q --backup-key-file=%q\n' "$server" "file://$dir/backup" "$dir/key" >"$dir/orrery"
-    chmod +x "$dir/orrery"
+    with_flags "$dir/orrery" "$server" --backup-to="file://$dir/backup" --backup-key-file="$dir/key"
     read -r ratio _ < <(ORRERY_BIN=$dir/orrery compare_puts "$server" "${ROUNDS:-15}")
     [ -n "$(find "$dir/backup" -path '*/log/*' -size +100k -print -quit)" ]
     row 'puts a second at full load with a backup, against without' "$ratio" '>=' 0.97 ''

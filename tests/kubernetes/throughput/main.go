@@ -25,8 +25,8 @@ var row = members.PrintRow
 
 // options are the programs, and for how long each figure is measured.
 type options struct {
-	binaries, server, etcd, home string
-	time                         time.Duration
+	binaries, server, before, etcd, home string
+	time                                 time.Duration
 }
 
 // store is three members with mutual TLS. Tenants are told apart by their certificates.
@@ -41,9 +41,10 @@ func main() {
 	var o options
 	flag.StringVar(&o.binaries, "binaries", "", "`directory` of Kubernetes' programs")
 	flag.StringVar(&o.server, "server", "", "Orrery's `binary`")
+	flag.StringVar(&o.before, "before", "", "`binary` of a build without budgets, for the row cost")
 	flag.StringVar(&o.etcd, "etcd", "", "etcd's `binary`")
 	flag.StringVar(&o.home, "home", "", "`directory` that keeps data and logs; none by default")
-	flag.DurationVar(&o.time, "time", time.Minute, "how long the noise lasts")
+	flag.DurationVar(&o.time, "time", time.Minute, "how long the noise lasts, and each build is loaded")
 	flag.Parse()
 	ctx, end := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
 	defer end()
@@ -54,8 +55,10 @@ func main() {
 			err = errors.Join(o.with(ctx, o.server, "orrery", measureTenants), o.with(ctx, o.etcd, "etcd", measureEtcd))
 		case "api-server":
 			err = o.with(ctx, o.server, name, measureAPIServer)
+		case "cost":
+			err = o.measureCost(ctx)
 		default:
-			err = errors.New("it is neither tenants nor api-server")
+			err = errors.New("it is none of tenants, api-server and cost")
 		}
 		if err != nil {
 			log.Fatalf("%s: %v", name, err)

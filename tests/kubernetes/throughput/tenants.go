@@ -28,7 +28,7 @@ const (
 	// The noisy one always has so many under way, and would take all that the store can do.
 	noisyWriters, noisyListers = 64, 8
 	keys, valueBytes, pageKeys = 2000, 1000, 500
-	// Pairs of runs that are compared.
+	// Rounds of short runs that are compared.
 	turns = 9
 	// What its requests cost.
 	putUnits, listUnits = 5.8, 1056
@@ -39,6 +39,8 @@ type scene struct {
 	quiet                 []*clientv3.Client
 	writer, lister, admin *clientv3.Client
 	failed                atomic.Int64
+	// On the members' disk.
+	dir string
 	// Hundredths of the request units that the noisy one was charged.
 	charged atomic.Int64
 }
@@ -53,18 +55,19 @@ func newScene(ctx context.Context, s *store) (*scene, error) {
 		context.AfterFunc(ctx, func() { client.Close() })
 		clients = append(clients, client)
 	}
-	c := &scene{quiet: clients[:2], writer: clients[2], lister: clients[3], admin: clients[4]}
+	c := &scene{quiet: clients[:2], writer: clients[2], lister: clients[3], admin: clients[4], dir: s.home}
 	for n := range keys {
-		if _, err := c.admin.Put(ctx, fmt.Sprintf("noisy/%04d", n), string(value())); err != nil {
+		if _, err := c.admin.Put(ctx, fmt.Sprintf("noisy/%04d", n), string(value(valueBytes))); err != nil {
 			return nil, err
 		}
 	}
 	return c, nil
 }
 
-func value() []byte {
-	bytes := make([]byte, valueBytes)
-	for at := 0; at < valueBytes; at += 8 {
+// value has so many random bytes, a multiple of 8.
+func value(length int) []byte {
+	bytes := make([]byte, length)
+	for at := 0; at < length; at += 8 {
 		binary.LittleEndian.PutUint64(bytes[at:], rand.Uint64())
 	}
 	return bytes
@@ -78,7 +81,7 @@ func (c *scene) noisy(ctx context.Context, isList bool) error {
 		list := &pb.RangeRequest{Key: key, RangeEnd: []byte("noisy0"), Limit: pageKeys}
 		units, err = members.Charged(ctx, c.listUnread, list)
 	} else {
-		put := &pb.PutRequest{Key: key, Value: value()}
+		put := &pb.PutRequest{Key: key, Value: value(valueBytes)}
 		units, err = members.Charged(ctx, pb.NewKVClient(c.writer.ActiveConnection()).Put, put)
 	}
 	c.charged.Add(int64(math.Round(units * 100)))
@@ -121,26 +124,30 @@ func (c *scene) withinBudget(ctx context.Context, lasting time.Duration, budget 
 	return p99(took)
 }
 
-// inTurns returns what the noise does to the p99 of the others, against a tenant that keeps to its budget: the median
-// of several pairs of runs, since one stall of the machine decides the p99 of a single run.
-func (c *scene) inTurns(ctx context.Context, lasting time.Duration, budget int) float64 {
-	var ratios []float64
+// inTurns returns what the noise does to the p99 of the others, against a tenant that is idle and one that keeps to
+// its budget: the medians of several short runs, since one stall of the machine decides the p99 of a single run.
+func (c *scene) inTurns(ctx context.Context, lasting time.Duration, budget int) (toIdle, toWithin float64) {
+	var ratios [2][]float64
 	for range turns {
 		within := c.withinBudget(ctx, lasting/turns, budget)
 		end := c.noise(ctx)
 		beside, _ := c.others(ctx, lasting/turns)
 		end()
-		log.Printf("p99 of the others: %v within its budget, %v beside the noise", within, p99(beside))
-		ratios = append(ratios, p99(beside).Seconds()/within.Seconds())
+		idle, _ := c.others(ctx, lasting/turns)
+		log.Printf("p99 of the others: %v within its budget, %v beside the noise, %v if it is idle", within, p99(beside), p99(idle))
+		for at, other := range []time.Duration{p99(idle), within} {
+			ratios[at] = append(ratios[at], p99(beside).Seconds()/other.Seconds())
+		}
 	}
-	slices.Sort(ratios)
-	return ratios[turns/2]
+	return median(ratios[0]), median(ratios[1])
 }
 
-func p99(all []time.Duration) time.Duration {
-	slices.Sort(all)
-	return all[len(all)*99/100]
+func median(all []float64) float64 {
+	sorted := slices.Sorted(slices.Values(all))
+	return (sorted[(len(all)-1)/2] + sorted[len(all)/2]) / 2
 }
+
+var p99 = members.P99
 
 func (c *scene) count(err error) {
 	if err != nil && c.failed.Add(1) <= 3 {
@@ -173,10 +180,17 @@ func (c *scene) others(ctx context.Context, lasting time.Duration) (tenants, adm
 	})
 	tenants = c.paced(2*quietRate, lasting, func(n int) error {
 		key := fmt.Sprint("quiet/", n%2, "/", rand.IntN(keys))
-		_, err := c.quiet[n%2].Do(ctx, []clientv3.Op{clientv3.OpPut(key, string(value())), clientv3.OpGet(key)}[n/2%2])
+		_, err := c.quiet[n%2].Do(ctx, []clientv3.Op{clientv3.OpPut(key, string(value(valueBytes))), clientv3.OpGet(key)}[n/2%2])
 		return err
 	})
 	admins.Wait()
+	return tenants, admin
+}
+
+// watched is [scene.others], and logs their longest request beside what the machine has made anybody wait.
+func (c *scene) watched(ctx context.Context, name string, lasting time.Duration) (tenants, admin []time.Duration) {
+	machine := members.WatchMachine(c.dir, func() { tenants, admin = c.others(ctx, lasting) })
+	log.Printf("%s: the others waited %s; %s", name, members.Tail(tenants), machine)
 	return tenants, admin
 }
 
@@ -196,13 +210,13 @@ type comparison struct {
 
 // compared runs the others without noise, with it, and without again.
 func (c *scene) compared(ctx context.Context, lasting time.Duration, beforeNoise func()) comparison {
-	before, _ := c.others(ctx, lasting/2)
+	before, _ := c.watched(ctx, "idle", lasting/2)
 	beforeNoise()
 	end := c.noise(ctx)
 	var beside, admin []time.Duration
-	rate := c.rate(func() { beside, admin = c.others(ctx, lasting) })
+	rate := c.rate(func() { beside, admin = c.watched(ctx, "noisy", lasting) })
 	end()
-	after, _ := c.others(ctx, lasting/2)
+	after, _ := c.watched(ctx, "idle", lasting/2)
 	return comparison{p99(append(before, after...)), p99(beside), slices.Max(admin), rate}
 }
 
@@ -217,8 +231,9 @@ func measureTenants(ctx context.Context, s *store) error {
 	// Only now, or it would have idle time to spend.
 	found := c.compared(ctx, s.time, func() { err = s.give("noisy", budget) })
 	log.Printf("p99 of the others: %v if it is idle, %v beside the noise", found.quiet, found.noisy)
-	row("p99 of the others, against a run in which it is idle", found.noisy.Seconds()/found.quiet.Seconds(), "<=", 1.2, "x")
-	row("the same, against one in which it keeps to its budget", c.inTurns(ctx, s.time, budget), "<=", 1.2, "x")
+	toIdle, toWithin := c.inTurns(ctx, s.time, budget)
+	row("p99 of the others, against a run in which it is idle", toIdle, "<=", 1.2, "x")
+	row("the same, against one in which it keeps to its budget", toWithin, "<=", 1.2, "x")
 	row("what the noisy one gets of its budget", 100*found.rate/float64(budget), ">=", 95, "%")
 	row("by how much that differs from its budget", math.Abs(100*found.rate/float64(budget)-100), "<=", 5, "%")
 	row("an admin's longest get or delete meanwhile", found.admin.Milliseconds(), "<", 100, "ms")
