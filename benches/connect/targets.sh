@@ -5,7 +5,7 @@
 #   targets.sh SERVER ETCD [ROW...]
 #
 #   switch   ten cutovers and rollbacks under load (4 minutes)
-#   kills    fifty members killed in a switch (15 minutes)
+#   kills    fifty members killed in a switch (8 minutes)
 #   copy     1 GiB from connect until it is in step (3 minutes)
 #   prefix   ten cutovers and rollbacks of one custom kind (3 minutes)
 set -euo pipefail
