@@ -98,10 +98,10 @@ house-targets: ## the same for the server, the tools, and what is new (ROWS=serv
 writes-targets: ## what becomes of writes when a leader is lost, beside what may (ROWS=kill,isolate,calm,seeds,faults,drill,speed; hours)
 	@benches/writes/targets.sh $(subst $(comma), ,$(ROWS))
 
-connect-targets: ## a control plane that moves here from etcd and back, beside what may happen (ROWS=switch,kills,copy,prefix; half an hour)
+connect-targets: ## a control plane that moves here from etcd and back, beside what may happen (ROWS=switch,whole,kills,copy,prefix; half an hour)
 	@server=$(SHIPPED_BIN) && benches/connect/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
-throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost; BEFORE=binary; a quarter of an hour)
+throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost; BEFORE=binary; 20 minutes)
 	@server=$(SHIPPED_BIN) && benches/throughput/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
 care-targets: ## backups, undo, healing and the page, beside what they may take (ROWS=lost,azure,large,undo,heal,page,cost; KEEP=dir; half an hour)

@@ -148,7 +148,7 @@ func TestWhoMayJoinAndWhosePlaceItTakes(t *testing.T) {
 func TestAPeerCertificateIsEnoughToJoin(t *testing.T) {
 	t.Parallel()
 	authority := must(members.NewAuthority(t.TempDir()))
-	c := must(authority.StartCluster(orrery(t), t.TempDir(), must(authority.Issue("client"))))
+	c := must(authority.StartCluster(orrery(t), t.TempDir(), 3, must(authority.Issue("client"))))
 	t.Cleanup(c.End)
 	m := c.Members[0]
 	m.Kill()

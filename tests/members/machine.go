@@ -43,13 +43,7 @@ func probe(dir string, hasEnded *atomic.Bool) string {
 	return fmt.Sprintf("a sleep ended late by %s, a synced write took %s", Tail(late), Tail(synced))
 }
 
-// P99 sorts the times, of which there must be some.
-func P99(all []time.Duration) time.Duration {
-	slices.Sort(all)
-	return all[len(all)*99/100]
-}
-
-// Tail tells their p99 and the longest.
+// Tail tells the p99 and the longest of some times.
 func Tail(all []time.Duration) string {
 	const fine = 100 * time.Microsecond
 	return fmt.Sprintf("%v (p99) and %v at most", P99(all).Round(fine), slices.Max(all).Round(fine))

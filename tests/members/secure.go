@@ -6,14 +6,14 @@ import (
 	"path/filepath"
 )
 
-// StartCluster starts three members with mutual TLS in a new directory, with the flags that measurements give them.
-func (a *Authority) StartCluster(binary, home string, client Pair) (*Cluster, error) {
+// StartCluster starts members with mutual TLS in a new directory, with the flags that measurements give them.
+func (a *Authority) StartCluster(binary, home string, size int, client Pair) (*Cluster, error) {
 	served, err := a.Issue(filepath.Base(home))
 	shown, unread := a.ClientTLS(client)
 	if err = errors.Join(err, unread, os.MkdirAll(home, 0o755)); err != nil {
 		return nil, err
 	}
-	c, err := Prepare(binary, home, "https", 3)
+	c, err := Prepare(binary, home, "https", size)
 	if err != nil {
 		return nil, err
 	}

@@ -47,10 +47,10 @@ func main() {
 func measure(ctx context.Context, o options, rows []string) error {
 	for _, name := range rows {
 		measure, isKnown := map[string]func(context.Context, *sides) error{
-			"switch": measureSwitches, "kills": measureKills, "copy": measureCopy, "prefix": measurePrefix,
+			"switch": measureSwitches, "whole": measureWhole, "kills": measureKills, "copy": measureCopy, "prefix": measurePrefix,
 		}[name]
 		if !isKnown {
-			return fmt.Errorf("%s is none of switch, kills, copy and prefix", name)
+			return fmt.Errorf("%s is none of switch, whole, kills, copy and prefix", name)
 		}
 		if err := inNewSides(ctx, o, name, measure); err != nil {
 			return fmt.Errorf("%s: %w", name, err)

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -56,8 +55,7 @@ func measurePrefix(ctx context.Context, s *sides) error {
 		if err = errors.Join(err, t.finish(ctx)); err != nil {
 			return err
 		}
-		row(fmt.Sprintf("a custom kind: without a write in %d cutovers", s.switches), longest[0], "<", 1, "s")
-		row(fmt.Sprintf("a custom kind: without a write in %d rollbacks", s.switches), longest[1], "<", 1, "s")
+		s.pauses("a custom kind:", longest)
 		row("a custom kind: failures, lost writes, wrong events", t.failed.Load()+t.lost.Load()+t.wrongEvents.Load(), "<=", 0, "")
 		row("a custom kind: informers that listed anew", t.relisted.Load(), "<=", 0, "")
 		return nil

@@ -17,12 +17,6 @@ import (
 	"orrery.invalid/tests/members"
 )
 
-// Time between two switches, in which the side that follows must keep up.
-const between = 4 * time.Second
-
-// The two switches. The first cutover has waited for an API server that might have been forgotten.
-var switches = [][]string{{"cutover", "--quiet-for=1s"}, {"rollback"}}
-
 // moving runs a control plane on etcd, makes Orrery its standby, and points the API server there.
 func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 	ctx, end := context.WithCancel(ctx)
@@ -74,69 +68,6 @@ func moving(ctx context.Context, s *sides, measure func(*traffic) error) error {
 		return errors.New(strings.Join(failed, "; "))
 	}
 	return nil
-}
-
-// switchAgainAndAgain returns the longest time without a write in the cutovers, and in the rollbacks.
-func switchAgainAndAgain(s *sides, t *traffic) (longest [2]time.Duration, err error) {
-	for n := range 2 * s.switches {
-		since := time.Now()
-		var report members.Report
-		machine := members.WatchMachine(s.home, func() {
-			report, err = s.tool.Report(switches[n%2]...)
-			time.Sleep(between)
-		})
-		if err != nil {
-			return longest, err
-		}
-		gap, writes := t.longestGap(since)
-		log.Printf("%s %d writes in %.1f s, none for %v; %s",
-			report.Steps[0], writes, time.Since(since).Seconds(), gap.Round(time.Millisecond), machine)
-		longest[n%2] = max(longest[n%2], gap)
-	}
-	return longest, nil
-}
-
-func measureSwitches(ctx context.Context, s *sides) error {
-	if err := s.preferEtcd(); err != nil {
-		log.Print("etcd cannot be given a higher priority, and may fall behind: ", err)
-	}
-	return moving(ctx, s, func(t *traffic) error {
-		// What the API server has counted: failed requests to the store, and caches that were filled anew.
-		counted := func() (failed, relisted int64, err error) {
-			failed, err = t.metric(ctx, "etcd_request_errors_total")
-			relisted, other := t.metric(ctx, "apiserver_watch_cache_initializations_total")
-			return failed, relisted, errors.Join(err, other)
-		}
-		failedBefore, relistedBefore, err := counted()
-		if err != nil || relistedBefore == 0 {
-			return fmt.Errorf("the API server does not count its caches: %v", err)
-		}
-		begun := time.Now()
-		before, err := s.tool.Report("show")
-		if err != nil {
-			return err
-		}
-		longest, err := switchAgainAndAgain(s, t)
-		if err != nil {
-			return err
-		}
-		report, unshown := s.tool.Report("show")
-		rate := float64(report.Standby.Revision-before.Standby.Revision) / time.Since(begun).Seconds()
-		failed, relisted, err := counted()
-		if err = errors.Join(err, unshown, t.finish(ctx)); err != nil {
-			return err
-		}
-		// The API server compacts what is five minutes old.
-		differences, err := s.differences(ctx, max(1, report.Standby.Revision-int64(100*rate)))
-		row(fmt.Sprintf("writes a second with %d nodes, of %d", s.nodes, s.rate), int(rate), ">=", s.rate*95/100, "")
-		row(fmt.Sprintf("longest time without a write in %d cutovers", s.switches), longest[0], "<", 1, "s")
-		row(fmt.Sprintf("longest time without a write in %d rollbacks", s.switches), longest[1], "<", 1, "s")
-		row("requests that failed", t.failed.Load()+failed-failedBefore, "<=", 0, "")
-		row("informers and caches that listed anew", t.relisted.Load()+relisted-relistedBefore, "<=", 0, "")
-		row("watch events lost or repeated", t.wrongEvents.Load(), "<=", 0, "")
-		row("differences: 100 hashes, leases, users", differences, "<=", 0, "")
-		return err
-	})
 }
 
 func measureKills(ctx context.Context, s *sides) error {

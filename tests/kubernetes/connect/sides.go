@@ -30,7 +30,7 @@ type sides struct {
 	tool      members.Tool
 	// Of the keys that are moved; none for all.
 	prefix string
-	// Whether the control plane must spare the cores, to reach the rate.
+	// Whether all must spare the cores, to reach the rate. Orrery then has one member.
 	isFrugal bool
 }
 
@@ -41,10 +41,14 @@ func (s *sides) start() (err error) {
 	if s.client, err = s.authority.Issue("kube-apiserver-etcd-client"); err != nil {
 		return err
 	}
-	if s.old, err = s.authority.StartCluster(s.etcd, filepath.Join(s.home, "etcd"), s.client); err != nil {
+	if s.old, err = s.authority.StartCluster(s.etcd, filepath.Join(s.home, "etcd"), 3, s.client); err != nil {
 		return err
 	}
-	if s.ours, err = s.authority.StartCluster(s.server, filepath.Join(s.home, "orrery"), s.client); err != nil {
+	size := 3
+	if s.isFrugal {
+		size = 1
+	}
+	if s.ours, err = s.authority.StartCluster(s.server, filepath.Join(s.home, "orrery"), size, s.client); err != nil {
 		return err
 	}
 	s.tool = members.Tool{Binary: s.server, Flags: []string{

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"orrery.invalid/tests/members"
 )
 
 // summary is what is told of many latencies.
@@ -45,37 +47,13 @@ func (l *latencies) summary() summary {
 	slices.Sort(all)
 	return summary{
 		Count: len(all), Failed: len(l.failed),
-		P50: milliseconds(quantile(all, 0.50)),
-		P99: milliseconds(quantile(all, 0.99)),
-		Max: milliseconds(quantile(all, 1)),
+		P50: milliseconds(members.Quantile(all, 0.50)),
+		P99: milliseconds(members.Quantile(all, 0.99)),
+		Max: milliseconds(members.Quantile(all, 1)),
 	}
-}
-
-// quantile is the smallest value that at least that share of the sorted values does not exceed; zero
-// of none.
-func quantile[T any](sorted []T, share float64) T {
-	if len(sorted) == 0 {
-		var none T
-		return none
-	}
-	rank := int(math.Ceil(share * float64(len(sorted))))
-	return sorted[min(max(rank, 1), len(sorted))-1]
 }
 
 func milliseconds(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
-
-// median of few values: the mean of the two in the middle where there is none.
-func median(values []float64) float64 {
-	if len(values) == 0 {
-		return 0
-	}
-	sorted := slices.Sorted(slices.Values(values))
-	middle := len(sorted) / 2
-	if len(sorted)%2 == 1 {
-		return sorted[middle]
-	}
-	return (sorted[middle-1] + sorted[middle]) / 2
-}
 
 // figure is a number for a table, with as many digits as it deserves.
 func figure(value float64) string {

@@ -8,6 +8,8 @@ import (
 	"os"
 	"slices"
 	"strings"
+
+	"orrery.invalid/tests/members"
 )
 
 // results is a file that takes figures, one a line; it may be none.
@@ -79,7 +81,7 @@ func compared[T any](t *table, name string, all []T, of func(T) string, quantity
 				values = append(values, quantity(one))
 			}
 		}
-		return median(values), len(values) > 0
+		return members.Median(values), len(values) > 0
 	}
 	cells := []string{name}
 	ours, haveOurs := middle(oursName)
@@ -169,7 +171,7 @@ func medians(all []*outcome, server string, of func(*outcome) summary) summary {
 				values = append(values, quantity(of(o)))
 			}
 		}
-		return median(values)
+		return members.Median(values)
 	}
 	return summary{
 		Count:  int(middle(func(s summary) float64 { return float64(s.Count) })),

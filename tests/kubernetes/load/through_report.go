@@ -8,6 +8,8 @@ import (
 	"os"
 	"slices"
 	"strings"
+
+	"orrery.invalid/tests/members"
 )
 
 // Rows of several kinds.
@@ -97,7 +99,7 @@ func printCalls(all []*passage, of func(*passage) map[string]call) {
 						values = append(values, quantity(of(p)[name]))
 					}
 				}
-				return median(values)
+				return members.Median(values)
 			}
 			row := call{
 				Count: int(middle(func(c call) float64 { return float64(c.Count) })),

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"orrery.invalid/tests/members"
 )
 
 const (
@@ -64,8 +66,8 @@ func (o options) measureCost(ctx context.Context) error {
 
 // worse is the lower one of the two medians: a stall of the machine falls into a single slice.
 func (r ratios) worse() string {
-	log.Printf("%.3f by the clock, %.3f by processor time, of %.2f", median(r.rates), median(r.yields), r.yields)
-	return fmt.Sprintf("%.3f", min(median(r.rates), median(r.yields)))
+	log.Printf("%.3f by the clock, %.3f by processor time, of %.2f", members.Median(r.rates), members.Median(r.yields), r.yields)
+	return fmt.Sprintf("%.3f", min(members.Median(r.rates), members.Median(r.yields)))
 }
 
 func comparePair(ctx context.Context, now, before *store, puts, gets *ratios) error {

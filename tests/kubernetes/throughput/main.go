@@ -8,12 +8,14 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"os"
 	"os/signal"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"time"
 
+	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
@@ -38,6 +40,10 @@ type store struct {
 }
 
 func main() {
+	if len(os.Args) == 2 && os.Args[1] == asNoisy {
+		serveNoisy()
+		return
+	}
 	var o options
 	flag.StringVar(&o.binaries, "binaries", "", "`directory` of Kubernetes' programs")
 	flag.StringVar(&o.server, "server", "", "Orrery's `binary`")
@@ -85,7 +91,7 @@ func (o options) with(ctx context.Context, binary, name string, measure func(con
 	if err != nil {
 		return err
 	}
-	if s.Cluster, err = s.authority.StartCluster(binary, filepath.Join(home, "store"), admin); err != nil {
+	if s.Cluster, err = s.authority.StartCluster(binary, filepath.Join(home, "store"), 3, admin); err != nil {
 		return err
 	}
 	defer s.End()
@@ -96,17 +102,33 @@ func (o options) with(ctx context.Context, binary, name string, measure func(con
 	return measure(ctx, s)
 }
 
+// Access is all that a client needs, also in another process.
+type Access struct {
+	Endpoints []string
+	Bundle    string
+	Shown     members.Pair
+}
+
+func (s *store) access(name string) (Access, error) {
+	shown, err := s.authority.Issue(name)
+	return Access{s.Endpoints(), s.authority.Bundle(), shown}, err
+}
+
 // client has one connection to each member.
+func (a Access) client() (*clientv3.Client, error) {
+	shown, err := transport.TLSInfo{CertFile: a.Shown.Certificate, KeyFile: a.Shown.Key, TrustedCAFile: a.Bundle}.ClientConfig()
+	if err != nil {
+		return nil, err
+	}
+	return clientv3.New(clientv3.Config{Endpoints: a.Endpoints, TLS: shown, Logger: zap.NewNop()})
+}
+
 func (s *store) client(name string) (*clientv3.Client, error) {
-	pair, err := s.authority.Issue(name)
+	access, err := s.access(name)
 	if err != nil {
 		return nil, err
 	}
-	shown, err := s.authority.ClientTLS(pair)
-	if err != nil {
-		return nil, err
-	}
-	return clientv3.New(clientv3.Config{Endpoints: s.Endpoints(), TLS: shown, Logger: zap.NewNop()})
+	return access.client()
 }
 
 // third is a third of what the budgets should add up to.
