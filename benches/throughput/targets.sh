@@ -4,7 +4,7 @@
 #
 #   targets.sh SERVER ETCD [ROW...]
 #
-#   tenants     three tenants and an admin, and a budget that changes (7 minutes)
+#   tenants     three tenants and an admin, and a budget that changes (13 minutes)
 #   api-server  a real control plane as the noisy one (3 minutes)
 #   cost        puts and gets without budgets, against the build that BEFORE names (5 minutes)
 set -euo pipefail
