@@ -43,7 +43,7 @@ peers: ## build the etcd to compare with (a minute; then cached)
 
 interop: ## Go clientv3 and etcdctl against the server, and moves from and to etcd
 	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests/interop \
-		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./...
+		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./... ../objects
 
 interop-older: ## connecting, moving and adopting with etcd 3.4, 3.5 and 3.6 as the source
 	peers=$(PEERS) && tests/interop/older.sh $(TESTED_BIN) $$peers

@@ -55,7 +55,10 @@ func (b *backedUp) restored(size int, flags ...string) *clientv3.Client {
 	b.t.Helper()
 	c := prepareCluster(b.t, orrery(b.t), "http", size)
 	for _, m := range c.Members {
-		contains(b.t, must(m.Restore(append(flags, b.from...)...)), "Found revision", "Stop all API servers")
+		said := must(m.Restore(append(flags, b.from...)...))
+		// It names what is missing, which a test that fails later can't.
+		b.t.Log(said)
+		contains(b.t, said, "Found revision", "Stop all API servers")
 	}
 	check(b.t, c.Start())
 	return newClient(b.t, c.Endpoints()...)

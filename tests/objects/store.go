@@ -32,6 +32,17 @@ const (
 	Gone
 )
 
+// What a request meets whose luck, of a hundred, is below these.
+const (
+	failsBelow = 5
+	// An object is lost, or an answer spoilt.
+	liesBelow         = 7
+	spoilsObjectBelow = 9
+)
+
+// The bits that are flipped. They differ, so that a spoilt answer never shows a spoilt object whole.
+const objectBit, answerBit = 1, 2
+
 // Store keeps its objects in memory.
 type Store struct {
 	*httptest.Server
@@ -40,11 +51,12 @@ type Store struct {
 	Lies, Overwritten atomic.Int64
 	backend           *s3mem.Backend
 	honest            http.Handler
+	luck              func() int
 }
 
 // Start returns an honest one.
 func Start() (*Store, error) {
-	s := &Store{backend: s3mem.New()}
+	s := &Store{backend: s3mem.New(), luck: func() int { return rand.IntN(100) }}
 	s.honest = gofakes3.New(s.backend, gofakes3.WithLogger(gofakes3.DiscardLog())).Server()
 	s.Server = httptest.NewServer(s)
 	return s, s.backend.CreateBucket(Bucket)
@@ -64,7 +76,7 @@ func (s *Store) Flag(dir string) (string, error) {
 func (s *Store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	mood, luck, isPut := Mood(s.mood.Load()), 100, r.Method == http.MethodPut
 	if mood == Unreliable {
-		luck = rand.IntN(100)
+		luck = s.luck()
 		time.Sleep(rand.N(100 * time.Millisecond))
 	}
 	if object, ok := bytes.CutPrefix([]byte(r.URL.Path), []byte("/"+Bucket+"/")); ok && isPut {
@@ -73,33 +85,33 @@ func (s *Store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	switch {
-	case mood == Gone || luck < 5:
+	case mood == Gone || luck < failsBelow:
 		http.Error(w, "out of order", http.StatusServiceUnavailable)
-	case isPut && luck < 7:
+	case isPut && luck < liesBelow:
 		s.Lies.Add(1)
 		_, _ = io.Copy(io.Discard, r.Body)
 		w.Header().Set("ETag", `"lost"`)
-	case isPut && luck < 9:
+	case isPut && luck < spoilsObjectBelow:
 		body, _ := io.ReadAll(r.Body)
-		r.Body = io.NopCloser(bytes.NewReader(s.spoilt(body)))
+		r.Body = io.NopCloser(bytes.NewReader(s.spoilt(body, objectBit)))
 		s.honest.ServeHTTP(w, r)
-	case r.Method == http.MethodGet && r.URL.RawQuery == "" && luck < 7:
+	case r.Method == http.MethodGet && r.URL.RawQuery == "" && luck < liesBelow:
 		answer := httptest.NewRecorder()
 		s.honest.ServeHTTP(answer, r)
 		for name, values := range answer.Header() {
 			w.Header()[name] = values
 		}
 		w.WriteHeader(answer.Code)
-		_, _ = w.Write(s.spoilt(answer.Body.Bytes()))
+		_, _ = w.Write(s.spoilt(answer.Body.Bytes(), answerBit))
 	default:
 		s.honest.ServeHTTP(w, r)
 	}
 }
 
-func (s *Store) spoilt(content []byte) []byte {
+func (s *Store) spoilt(content []byte, bit byte) []byte {
 	if len(content) > 0 {
 		s.Lies.Add(1)
-		content[len(content)-1] ^= 1
+		content[len(content)-1] ^= bit
 	}
 	return content
 }
