@@ -35,15 +35,18 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
 	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
-.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets interop interop-older jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-helpers interop interop-older jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 peers: ## build the etcd to compare with (a minute; then cached)
 	@tests/interop/build-peers.sh
 
+go-helpers: ## the tests of what the programs in Go measure and mock with
+	cd tests && go test -count=1 ./members ./objects ./kubernetes/load ./kubernetes/plane
+
 interop: ## Go clientv3 and etcdctl against the server, and moves from and to etcd
 	peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cd tests/interop \
-		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./... ../objects
+		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./...
 
 interop-older: ## connecting, moving and adopting with etcd 3.4, 3.5 and 3.6 as the source
 	peers=$(PEERS) && tests/interop/older.sh $(TESTED_BIN) $$peers
