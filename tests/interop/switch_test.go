@@ -47,28 +47,28 @@ func startLoad(t *testing.T, endpoints []string) *load {
 			l.mutex.Unlock()
 		}
 	}()
-	l.addWriters(4)
+	l.addWriters(4, "v")
 	t.Cleanup(func() { stop(); l.ended.Wait() })
 	return l
 }
 
 // addWriters adds some that write up to a hundred times a second each.
-func (l *load) addWriters(count int) {
+func (l *load) addWriters(count int, value string) {
 	for range count {
 		name := rand.Uint64()
 		l.ended.Go(func() {
 			for n := 0; l.writing.Err() == nil; n++ {
-				l.write(fmt.Sprint("load/", name, "/", n))
+				l.write(fmt.Sprint("load/", name, "/", n), value)
 				time.Sleep(10 * time.Millisecond)
 			}
 		})
 	}
 }
 
-func (l *load) write(key string) {
+func (l *load) write(key, value string) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	put, err := l.client.Put(ctx, key, "v")
+	put, err := l.client.Put(ctx, key, value)
 	var read *clientv3.GetResponse
 	if err == nil {
 		read, err = l.client.Get(ctx, key)
@@ -181,12 +181,12 @@ func TestAStandbyTakesOverTheSourcesAddress(t *testing.T) {
 func TestARollbackHoldsBackClientsThatOutrunTheSource(t *testing.T) {
 	t.Parallel()
 	old, w := startEtcd(t), startWatcher(t, 1)
-	// So far away, it takes 160 revisions a second at most.
+	// So far away, it takes 2.5 MiB of revisions a second at most.
 	link := startRelay(t, old.Members[0].Client.Address(), 50*time.Millisecond)
 	w.standBy(sourceAt(link.address()))
 	w.order("cutover", "--quiet-for=0s")
 	l := startLoad(t, w.Endpoints())
-	l.addWriters(2)
+	l.addWriters(4, strings.Repeat("v", 16<<10))
 	for range 10 {
 		l.goesOn()
 	}

@@ -1,6 +1,7 @@
 //! Keeping the source in step after a cutover: each revision here is one transaction there, and so
 //! gets the same number.
 
+mod pace;
 mod txns;
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
@@ -11,6 +12,7 @@ use tracing::debug;
 
 pub(super) use txns::changed_at;
 
+use self::{pace::Pace, txns::count_of};
 use super::{compare::Verdict, duty::Duty, leases, trouble::Trouble};
 use crate::{
     node::Freshness,
@@ -19,21 +21,25 @@ use crate::{
     storage::{ahead_if, off_thread},
 };
 use base::{
-    proto::etcdserverpb::{CompactionRequest, TxnResponse},
+    proto::{
+        connect::Stage,
+        etcdserverpb::{CompactionRequest, TxnResponse},
+    },
     types::{LeaseId, Revision},
 };
 
-/// Revisions in a chain. The source's work for each grows with their number.
-const CHAIN_MAX: usize = 16;
+/// Time from one round to the next in which revisions gather, unless they fill it sooner. A round
+/// costs the source as much as ten revisions in it: each member syncs its log.
+const GATHERING: Duration = Duration::from_millis(50);
 
 /// Time between two looks at the source, and how long the replay waits for a revision at a time.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// What became of a chain.
+/// What became of a round.
 #[derive(Default)]
 struct Sent {
     /// Revisions that it has made.
-    done: i64,
+    made: usize,
     lacks_lease: bool,
     /// Why it is more than the source's flags allow.
     too_much: Option<source::Error>,
@@ -70,27 +76,36 @@ impl Duty {
 
     /// Repeats all revisions after `done`.
     async fn repeat(&self, link: &Link, mut done: i64) -> Result<Infallible, Trouble> {
-        let mut most = CHAIN_MAX;
+        let (mut pace, mut begun) = (Pace::default(), Instant::now());
         loop {
             if self.reach(done + 1, LOOK).await.is_err() {
                 continue;
             }
+            // Behind a fence no more come, and writes wait for these.
+            if self.parts.connections.borrow().standby.stage() == Stage::Moved {
+                let left = GATHERING.saturating_sub(begun.elapsed());
+                let _ = self.reach(done + count_of(pace.round), left).await;
+            }
+            begun = Instant::now();
             let (view, _) = self.now(Freshness::Any).await?;
             check_level(&view, done)?;
-            let chain =
-                off_thread(move || ahead_if(true, || txns::after(&view, done, most))).await?;
-            let answers =
-                join_all((0..chain.revisions).map(|_| link.call(chain.txn.clone()))).await;
-            let sent = Sent::of(answers, done)?;
-            done += sent.done;
+            let round =
+                off_thread(move || ahead_if(true, || txns::after(&view, done, pace))).await?;
+            let asked = round.chains.len();
+            let calls = round
+                .chains
+                .into_iter()
+                .map(|chain| async move { Ok((link.call(chain.txn).await?, chain.last)) });
+            let sent = Sent::of(join_all(calls).await, done)?;
+            done += count_of(sent.made);
             match sent.too_much {
-                Some(error) if chain.revisions == 1 => {
+                Some(error) if asked == 1 => {
                     let revision = done + 1;
                     return Err(Trouble::Apart(format!("it refuses revision {revision}: {error}")));
                 }
-                Some(_) => most = chain.revisions / 2,
-                None if sent.lacks_lease => self.grant_named(link, chain.leases).await?,
-                None => {}
+                Some(_) => pace.refused(asked),
+                None if sent.lacks_lease => self.grant_named(link, round.leases).await?,
+                None => pace.answered(asked, sent.made),
             }
             self.note_replayed(done);
         }
@@ -175,10 +190,13 @@ fn of_its_own(from: i64) -> Trouble {
 }
 
 impl Sent {
-    /// `before` is the revision that the chain follows.
-    fn of(answers: Vec<Result<TxnResponse, source::Error>>, before: i64) -> Result<Sent, Trouble> {
-        let number = |count| i64::try_from(count).expect("a chain is short");
-        let (last, mut sent) = (before + number(answers.len()), Sent::default());
+    /// Each answer comes with the last revision of its chain. `before` is the one that the round
+    /// follows.
+    fn of(
+        answers: Vec<Result<(TxnResponse, i64), source::Error>>,
+        before: i64,
+    ) -> Result<Sent, Trouble> {
+        let (mut sent, mut newest) = (Sent::default(), before);
         for answer in answers {
             match answer {
                 Err(error) if error.lacks_lease() => sent.lacks_lease = true,
@@ -186,16 +204,48 @@ impl Sent {
                     sent.too_much = Some(error);
                 }
                 Err(error) => return Err(error.into()),
-                Ok(answer) => {
-                    // An earlier leader's chain may have come first, so that is compared.
-                    let due = last - number(txns::made(&answer).ok_or(Trouble::Uncompared)?);
-                    if answer.header.unwrap_or_default().revision != due {
-                        return Err(of_its_own(due));
+                Ok((answer, last)) => {
+                    let there = answer.header.unwrap_or_default().revision;
+                    match txns::made(&answer, last) {
+                        Some(due) if due != there => return Err(of_its_own(due)),
+                        Some(_) => sent.made += 1,
+                        None => {}
                     }
-                    sent.done += 1;
+                    newest = newest.max(there);
                 }
             }
         }
+        // An earlier leader's round may have come first, so that is compared.
+        let is_stuck = sent.made == 0 && !sent.lacks_lease && sent.too_much.is_none();
+        if is_stuck || newest != before + count_of(sent.made) {
+            return Err(Trouble::Uncompared);
+        }
         Ok(sent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::proto::etcdserverpb::ResponseHeader;
+
+    /// Of a round after revision 10: for each chain its last revision if it has made that, and the
+    /// revision of its answer.
+    fn sent(answers: &[(Option<i64>, i64)]) -> Result<usize, Trouble> {
+        let answer = |&(made, revision): &(Option<i64>, i64)| {
+            let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
+            let answer = TxnResponse { header, succeeded: made.is_some(), ..Default::default() };
+            Ok((answer, made.unwrap_or(99)))
+        };
+        Sent::of(answers.iter().map(answer).collect(), 10).map(|sent| sent.made)
+    }
+
+    #[test]
+    fn a_round_counts_only_if_it_has_made_all_that_is_new_at_the_source() {
+        assert!(matches!(sent(&[(Some(12), 12), (None, 10), (Some(11), 11)]), Ok(2)));
+        assert!(matches!(sent(&[(Some(11), 11), (Some(12), 13)]), Err(Trouble::Apart(_))));
+        assert!(matches!(sent(&[(Some(12), 12)]), Err(Trouble::Uncompared)));
+        assert!(matches!(sent(&[(Some(11), 11), (None, 12)]), Err(Trouble::Uncompared)));
+        assert!(matches!(sent(&[(None, 10)]), Err(Trouble::Uncompared)));
     }
 }

@@ -4,15 +4,17 @@
 //! each transaction compares: its own first key must be as it was before, so that it has its effect
 //! once; and a key must be as the revision before has left it, so that it comes in its turn.
 //!
-//! One at a time, each would wait for the disks of a quorum. So those of several revisions are
-//! chained, each the `else` of the next. The chain makes whichever revision is due, and is sent
-//! once for each of them, in any order.
+//! One at a time, each would wait for the disks of a quorum. So a round sends many at once, with a
+//! request for each. A request is a chain of its own revision and some before it, each the `else`
+//! of the next, and makes whichever of them is due. One that comes too early or too late makes
+//! none, and those behind it then make up for that, as far as their chains reach back.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
 
+use super::pace::Pace;
 use crate::{
     mvcc::{self, Change},
     state_machine::View,
@@ -31,9 +33,11 @@ use base::{
     types::{KeyRange, LeaseId, Revision},
 };
 
-/// Bytes of revisions in a chain, unless the first alone has more. The source is sent them once for
-/// each revision.
+/// Bytes of revisions in a chain, unless one alone has more.
 const CHAIN_BYTES: usize = 64 << 10;
+
+/// Bytes of revisions after which a round ends. Each is sent once for every chain that has it.
+const ROUND_BYTES: usize = 256 << 10;
 
 /// Operations that etcd allows in a transaction, unless a flag says otherwise.
 const OPERATIONS_MAX: usize = 128;
@@ -42,56 +46,87 @@ const OPERATIONS_MAX: usize = 128;
 /// levels hold 74,088.
 const NESTED_MAX: usize = OPERATIONS_MAX / 3;
 
-/// A transaction that makes the next of some revisions.
-pub(super) struct Chain {
-    pub(super) txn: TxnRequest,
-    /// How many those are, and so how often it is to be sent.
-    pub(super) revisions: usize,
-    /// All that it names.
+/// Requests that are sent at once. In their order they make one revision each; in any other order
+/// they make at least those of the first chain, and none twice or out of turn.
+pub(super) struct Round {
+    pub(super) chains: Vec<Chain>,
+    /// All that they name.
     pub(super) leases: BTreeSet<LeaseId>,
 }
 
-/// That for up to `most` revisions after one that the source has.
-pub(super) fn after(view: &View, done: i64, most: usize) -> Result<Chain, mvcc::Error> {
+/// A transaction that makes one of some revisions, if that is the source's next.
+pub(super) struct Chain {
+    pub(super) txn: TxnRequest,
+    /// The newest of them.
+    pub(super) last: i64,
+}
+
+/// The round that follows a revision that the source has.
+pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::Error> {
     let from = Revision::from_wire(done + 1).expect("the source has a revision");
     let all = KeyRange::From(Bytes::new());
-    let (changes, _) = view.keys().history(&[all], from, CHAIN_BYTES)?;
-    let mut chain = Chain { txn: TxnRequest::default(), revisions: 0, leases: BTreeSet::new() };
-    let (mut turn, mut bytes, mut allowed) = (None, 0, 0);
-    for Change { revision, events } in changes.into_iter().take(most) {
+    let (changes, _) = view.keys().history(&[all], from, ROUND_BYTES)?;
+    let (mut links, mut leases, mut created) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut turn = None;
+    for Change { revision, events } in changes.into_iter().take(pace.round) {
         let kvs: Vec<KeyValue> = events.into_iter().filter_map(|event| event.kv).collect();
         let Some(first) = kvs.first() else { break };
+        // A key that is missing before and after would tell neither whether a revision is due, nor
+        // whether it has been made.
+        if kvs.iter().any(|kv| !is_put(kv) && created.contains(&kv.key)) {
+            break;
+        }
+        created.extend(kvs.iter().filter(|kv| kv.version == 1).map(|kv| kv.key.clone()));
         let before = view.keys().before(&first.key, revision)?.map_or(0, |kv| kv.mod_revision);
         let compare = turn.take().into_iter().chain([changed_at(&first.key, before)]).collect();
         let success = nested(operations(view, revision, &kvs)?);
-        let mut txn = TxnRequest { compare, success, failure: Vec::new() };
-        (bytes, allowed) = (bytes + txn.encoded_len(), allowed + allowance(&txn));
-        if chain.revisions > 0 {
-            if bytes > CHAIN_BYTES || allowed > OPERATIONS_MAX {
-                break;
-            }
-            txn.failure = nested(vec![Request::RequestTxn(chain.txn)]);
-        }
-        (chain.txn, chain.revisions) = (txn, chain.revisions + 1);
-        chain.leases.extend(kvs.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)));
-        turn = match kvs.iter().find(|kv| is_put(kv)) {
-            Some(put) => Some(changed_at(&put.key, revision.get())),
-            None if before <= done => Some(changed_at(&first.key, 0)),
-            // The key is also missing before an earlier link of the chain has made it.
-            None => break,
-        };
+        links.push(TxnRequest { compare, success, failure: Vec::new() });
+        leases.extend(kvs.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)));
+        turn = Some(match kvs.iter().find(|kv| is_put(kv)) {
+            Some(put) => changed_at(&put.key, revision.get()),
+            None => changed_at(&first.key, 0),
+        });
     }
-    Ok(chain)
+    Ok(Round { chains: chains(&links, done, pace.chain), leases })
 }
 
-/// By how many revisions the one that a chain has made lies before its last; `None` if it has made
-/// none.
-pub(super) fn made(answer: &TxnResponse) -> Option<usize> {
+/// One for each link, of up to `most` links. The first ones are all the same, so that their order
+/// does not matter.
+fn chains(links: &[TxnRequest], done: i64, most: usize) -> Vec<Chain> {
+    let first = fitting(links.iter().take(most));
+    let chain = |end: usize| {
+        let begin = end - fitting(links[..end].iter().rev().take(most));
+        let txn = links[begin..end].iter().cloned().reduce(|earlier, link| TxnRequest {
+            failure: nested(vec![Request::RequestTxn(earlier)]),
+            ..link
+        });
+        Chain { txn: txn.expect("one link fits"), last: done + count_of(end) }
+    };
+    (1..=links.len()).map(|end| chain(end.max(first))).collect()
+}
+
+/// How many of the first links the source takes in one request; one in any case.
+fn fitting<'a>(links: impl Iterator<Item = &'a TxnRequest>) -> usize {
+    let (mut bytes, mut allowed) = (0, 0);
+    let fits = |link: &&TxnRequest| {
+        (bytes, allowed) = (bytes + link.encoded_len(), allowed + allowance(link));
+        bytes <= CHAIN_BYTES && allowed <= OPERATIONS_MAX
+    };
+    links.take_while(fits).count().max(1)
+}
+
+/// The revision that a chain has made, if any. `last` is its newest.
+pub(super) fn made(answer: &TxnResponse, last: i64) -> Option<i64> {
     match answer.responses.first().and_then(|first| first.response.as_ref()) {
-        _ if answer.succeeded => Some(0),
-        Some(Response::ResponseTxn(earlier)) => Some(made(earlier)? + 1),
+        _ if answer.succeeded => Some(last),
+        Some(Response::ResponseTxn(earlier)) => made(earlier, last - 1),
         _ => None,
     }
+}
+
+/// Some of a round's revisions as a difference of revisions.
+pub(super) fn count_of(revisions: usize) -> i64 {
+    i64::try_from(revisions).expect("a round is short")
 }
 
 /// What a transaction needs of [`OPERATIONS_MAX`], as etcd counts it.

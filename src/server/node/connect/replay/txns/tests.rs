@@ -1,6 +1,6 @@
 //! The transactions are sent to a second store, as a source would take them.
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::*;
 use crate::{
@@ -41,6 +41,19 @@ impl Store {
         self.1.revision().get()
     }
 
+    /// The revision that a chain has made here.
+    fn take(&mut self, chain: &Chain) -> Option<i64> {
+        let before = self.revision();
+        let made = made(&self.txn(chain.txn.clone()), chain.last);
+        assert_eq!(made, Some(self.revision()).filter(|now| *now != before));
+        made
+    }
+
+    /// The chains of the round that follows a revision.
+    fn round(&self, done: i64, round: usize, chain: usize) -> Vec<Chain> {
+        after(&self.view(), done, Pace::of(round, chain)).unwrap().chains
+    }
+
     #[track_caller]
     fn expect_history_of(&self, other: &Store) {
         let hash = |store: &Store| store.view().keys().hash_kv(self.revision()).unwrap();
@@ -57,19 +70,34 @@ fn delete(key: &str, range_end: &str) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
+/// Revisions that put or delete one or two of a few keys.
+fn random_store(random: &mut StdRng, keys: u64) -> Store {
+    let mut store = Store::new();
+    while store.revision() < 60 {
+        let count = random.random_range(1..=2);
+        let keys: BTreeSet<_> = (0..count).map(|_| random.random_range(0..keys)).collect();
+        store.change(keys.iter().map(u64::to_string).map(|key| match random.random_bool(0.6) {
+            true => put(key),
+            false => delete(&key, ""),
+        }));
+    }
+    store
+}
+
+fn store_of(revisions: usize, change: impl Fn(usize) -> Vec<Request>) -> Store {
+    let mut store = Store::new();
+    (0..revisions).for_each(|number| store.change(change(number)));
+    store
+}
+
 #[test]
-fn a_chain_makes_one_revision_each_time_it_is_sent() {
+fn each_request_of_a_round_in_order_makes_a_revision() {
     for seed in 0..20 {
         let mut random = StdRng::seed_from_u64(seed);
-        let (mut ours, mut source) = (Store::new(), Store::new());
-        while ours.revision() < 60 {
-            let key = random.random_range(0..3 + seed).to_string();
-            ours.change([if random.random_bool(0.5) { put(key) } else { delete(&key, "") }]);
-        }
+        let (ours, mut source) = (random_store(&mut random, 3 + seed), Store::new());
         while source.revision() < ours.revision() {
-            let chain = after(&ours.view(), source.revision(), 16).unwrap();
-            for left in (0..chain.revisions).rev() {
-                assert_eq!(made(&source.txn(chain.txn.clone())), Some(left));
+            for chain in ours.round(source.revision(), 32, random.random_range(1..6)) {
+                assert!(source.take(&chain).is_some(), "seed {seed}");
             }
             source.expect_history_of(&ours);
         }
@@ -77,24 +105,61 @@ fn a_chain_makes_one_revision_each_time_it_is_sent() {
 }
 
 #[test]
-fn a_chain_that_is_sent_too_often_has_no_further_effect() {
-    let (mut ours, mut source) = (Store::new(), Store::new());
-    (0..2).for_each(|_| ours.change([put("k".to_owned())]));
-    let chain = after(&ours.view(), 1, 2).unwrap();
-    let made = [(); 4].map(|()| made(&source.txn(chain.txn.clone())));
-    assert_eq!((made, source.revision()), ([Some(1), Some(0), None, None], 3));
+fn requests_in_any_order_and_number_make_only_what_is_due() {
+    for seed in 0..40 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (ours, mut source) = (random_store(&mut random, 2 + seed / 2), Store::new());
+        while source.revision() < ours.revision() {
+            let (done, most) = (source.revision(), random.random_range(1..6));
+            let mut chains = ours.round(done, 32, most);
+            for _ in 0..3 {
+                chains.shuffle(&mut random);
+                for chain in &chains {
+                    source.take(chain);
+                }
+                assert!(source.revision() >= done + count_of(most.min(chains.len())), "{seed}");
+                assert!(source.revision() <= done + count_of(chains.len()), "{seed}");
+                source.expect_history_of(&ours);
+            }
+        }
+    }
 }
 
 #[test]
-fn a_chain_ends_where_the_source_would_refuse_it() {
-    let length = |change: fn(usize) -> Vec<Request>| {
-        let mut ours = Store::new();
-        (0..20).for_each(|number| ours.change(change(number)));
-        after(&ours.view(), 1, 16).unwrap().revisions
+fn a_key_that_was_made_and_deleted_does_not_come_back() {
+    let (mut ours, mut source) = (Store::new(), Store::new());
+    ours.change([put("k".to_owned())]);
+    ours.change([delete("k", "")]);
+    let chains = ours.round(1, 2, 2);
+    let made = [(); 3].map(|()| source.take(&chains[0]));
+    assert_eq!(made, [Some(2), None, None]);
+}
+
+#[test]
+fn requests_out_of_turn_cost_a_revision_each_as_far_as_chains_reach() {
+    let ours = store_of(20, |number| vec![put(number.to_string())]);
+    let made = |early: usize| {
+        let (mut chains, mut source) = (ours.round(1, 20, 4), Store::new());
+        chains.rotate_right(early);
+        chains.iter().filter_map(|chain| source.take(chain)).count()
     };
-    assert_eq!(length(|number| vec![put(number.to_string())]), 16);
-    assert_eq!(length(|_| (0..50).map(|key| put(key.to_string())).collect()), 2);
-    assert_eq!(length(|_| vec![put("k".repeat(CHAIN_BYTES))]), 1);
+    assert_eq!([0, 1, 3].map(made), [20, 19, 17]);
+    let (mut chains, mut source) = (ours.round(1, 20, 4), Store::new());
+    chains.drain(8..12);
+    assert_eq!(chains.iter().filter_map(|chain| source.take(chain)).count(), 8);
+}
+
+#[test]
+fn chains_and_rounds_end_where_the_source_would_refuse_or_suffer() {
+    // Of the first chain, and of the round.
+    let lengths = |change: fn(usize) -> Vec<Request>| {
+        let chains = store_of(20, change).round(1, 128, 16);
+        assert!(chains.iter().all(|chain| allowance(&chain.txn) <= OPERATIONS_MAX));
+        (chains[0].last - 1, chains.len())
+    };
+    assert_eq!(lengths(|number| vec![put(number.to_string())]), (16, 20));
+    assert_eq!(lengths(|_| (0..50).map(|key| put(key.to_string())).collect()), (2, 20));
+    assert_eq!(lengths(|_| vec![put("k".repeat(CHAIN_BYTES))]), (1, ROUND_BYTES / CHAIN_BYTES));
 }
 
 #[test]
@@ -107,7 +172,7 @@ fn large_revisions_fit_into_what_etcd_allows() {
     ours.change([delete("k", "k1700"), delete("k1700\0", "l"), put("k1700".to_owned())]);
     let mut operations = Vec::new();
     while source.revision() < ours.revision() {
-        let txn = after(&ours.view(), source.revision(), 1).unwrap().txn;
+        let txn = ours.round(source.revision(), 1, 1).remove(0).txn;
         operations.push(allowance(&txn));
         source.txn(txn);
     }
