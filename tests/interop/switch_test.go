@@ -191,6 +191,9 @@ func TestARollbackHoldsBackClientsThatOutrunTheSource(t *testing.T) {
 		l.goesOn()
 	}
 	w.order("rollback")
+	if w.Members[0].Logged("gave up a switch") == 0 {
+		t.Error("the first fence was enough: the clients have not outrun the source")
+	}
 	l.goesOn()
 	l.finish()
 	expect(t, "failures", fmt.Sprint(l.failures), "[]")
