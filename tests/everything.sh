@@ -20,10 +20,11 @@ step tests make --no-print-directory rust-tests
 # Builds for half a minute when the server's decoders have changed, in two when all is new.
 step fuzz fuzz/run 5
 if command -v go >/dev/null; then
+    step go-check make --no-print-directory go-check
     step go-helpers make --no-print-directory go-helpers
     step interop make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" interop
 else
-    skip "Go clientv3, etcdctl and the comparison with etcd: Go is not installed"
+    skip "lints of Go, its clientv3, etcdctl and the comparison with etcd: Go is not installed"
 fi
 # What people have: its data, its commands, and members of it beside members of this build.
 cases=${CASES:-../shared/cases}

@@ -35,11 +35,16 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
 	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
-.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-helpers interop interop-older jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-check go-helpers interop interop-older jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 peers: ## build the etcd to compare with (a minute; then cached)
 	@tests/interop/build-peers.sh
+
+# The package `kubernetes` has nothing but imports, which take ten minutes to compile.
+go-check: ## formatting and lints of what is written in Go
+	@diff=$$("$$(go env -C tests GOROOT)/bin/gofmt" -d tests 2>&1) && [ -z "$$diff" ] || { echo "$$diff" >&2; exit 1; }
+	cd tests && packages=$$(go list ./... | grep -v '/kubernetes$$') && go vet $$packages
 
 go-helpers: ## the tests of what the programs in Go measure and mock with
 	cd tests && go test -count=1 ./members ./objects ./kubernetes/load ./kubernetes/plane
