@@ -113,6 +113,8 @@ pub enum MetaKey {
     Standby = 17,
     /// An `orrery.BudgetsSet`, once there have been budgets.
     Budgets = 18,
+    /// The term that no header falls below, a u64; no row unless the state was restored or adopted.
+    LeastTerm = 19,
 }
 
 impl MetaKey {
