@@ -77,6 +77,18 @@ fn format(rows: &dyn Rows) -> Result<Format, Error> {
     Ok(Format(u16::from_be_bytes(row)))
 }
 
+/// The term that no header of this cluster falls below, and that elections start from; 0 unless
+/// the state was restored or adopted. Members that were restored separately have different ones.
+pub fn least_term(rows: &dyn Rows) -> Result<u64, Error> {
+    let Some(row) = rows.get(Table::Meta, &MetaKey::LeastTerm.key())? else { return Ok(0) };
+    let row = row.as_ref().try_into().map_err(|_| Table::Meta.corrupt("the least term"))?;
+    Ok(u64::from_be_bytes(row))
+}
+
+pub fn put_least_term(batch: &mut Batch<'_>, term: u64) {
+    batch.put(Table::Meta, &MetaKey::LeastTerm.key(), term.to_be_bytes().to_vec());
+}
+
 pub fn put_format(batch: &mut Batch<'_>, format: Format) {
     batch.put(Table::Meta, &MetaKey::CommandFormat.key(), format.0.to_be_bytes().to_vec());
 }
