@@ -23,7 +23,7 @@ CLUSTER := m1=http://127.0.0.1:2380,m2=http://127.0.0.1:22380,m3=http://127.0.0.
 ENDPOINTS := 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379
 
 .DEFAULT_GOAL := help
-.PHONY: help setup prepare build quick run cluster compose deb deb-test unit-test test test-long rust-tests rust-tests-long
+.PHONY: help setup prepare optimised build quick run cluster compose deb deb-test unit-test test test-long rust-tests rust-tests-long
 .PHONY: check deny fuzz simulate simulate-witness simulate-joining
 
 help: ## list the targets
@@ -44,17 +44,7 @@ prepare:
 	compgen -G "/usr/lib/llvm*/lib/$$clang" >/dev/null || compgen -G "/usr/lib*/$$clang" >/dev/null \
 	  || compgen -G "/usr/lib/*/$$clang" >/dev/null \
 	  || [ -n "$$LIBCLANG_PATH" ] || missing+=(libclang-dev); \
-	if [ $${#missing[@]} -gt 0 ]; then \
-	  if command -v apt-get >/dev/null && [ "$$(id -u)" = 0 ]; then \
-	    echo "installing $${missing[*]}"; \
-	    { apt-get install -y --no-install-recommends "$${missing[@]}" \
-	      || { apt-get update && apt-get install -y --no-install-recommends "$${missing[@]}"; }; \
-	    } >/dev/null; \
-	  else \
-	    echo "The build needs what these Debian packages hold; install them and try again:" >&2; \
-	    echo "  sudo apt-get install $${missing[*]}" >&2; exit 1; \
-	  fi; \
-	fi
+	tests/install-packages.sh "$${missing[@]}"
 	@command -v cargo >/dev/null || { \
 	  echo "The build needs Rust: install rustup from https://rustup.rs; it then takes the" >&2; \
 	  echo "release that rust-toolchain.toml names." >&2; exit 1; }
@@ -64,31 +54,34 @@ prepare:
 # Builds the library with these flags, and RocksDB beside it: most of ours has use for one core only.
 with-rocksdb = $(ROCKSDB) & rocksdb=$$!; cargo build $(1) -p orrery-server -p orrery-tools; built=$$?; wait $$rocksdb && exit $$built
 
-build: prepare ## build the binary that people run
+# Leaves the symbols in the binary, so that a second `make run` starts at once.
+optimised: prepare
 	@$(call with-rocksdb,--release)
 	cargo build --release --bin orrery
+
+build: optimised ## build the binary that people run
 	@deploy/separate-symbols.sh $(ORRERY)
 
-quick: prepare ## build a binary to try, sooner than make build makes the one to run and to measure
+quick: prepare ## build an unoptimised binary for development; it rebuilds in seconds and is several times slower
 	@$(call with-rocksdb)
 	cargo build --bin orrery
 	@install -D $(CARGO_TARGET_DIR)/debug/orrery $(QUICK_BIN)
 
-run: quick ## start one member on 127.0.0.1:2379, with its data in default.orrery/
-	@echo; echo 'Try, in another terminal:'
-	@echo '  etcdctl put greeting hello'
-	@echo '  etcdctl get greeting'; echo
-	@exec $(QUICK_BIN)
+run: optimised ## start one member on 127.0.0.1:2379, with its data in default.orrery/
+	@etcdctl=$$(tests/find-etcdctl.sh); echo; echo 'Try, in another terminal:'; \
+	echo "  $$etcdctl put greeting hello"; \
+	echo "  $$etcdctl get greeting"; echo
+	@exec $(ORRERY)
 
-cluster: quick ## start three members on loopback; Ctrl-C stops them all
-	@echo; echo 'Clients at $(ENDPOINTS). Try, in another terminal:'
-	@echo '  etcdctl --endpoints=$(ENDPOINTS) put greeting hello'
-	@echo '  etcdctl --endpoints=$(ENDPOINTS) endpoint status -w table'; echo
+cluster: optimised ## start three members on loopback; Ctrl-C stops them all
+	@etcdctl=$$(tests/find-etcdctl.sh); echo; echo 'Clients at $(ENDPOINTS). Try, in another terminal:'; \
+	echo "  $$etcdctl --endpoints=$(ENDPOINTS) put greeting hello"; \
+	echo "  $$etcdctl --endpoints=$(ENDPOINTS) endpoint status -w table"; echo
 	@members=(); \
 	trap 'trap - INT TERM HUP EXIT; kill -TERM "$${members[@]}" 2>/dev/null; wait' INT TERM HUP EXIT; \
 	for number in 1 2 3; do \
 	  port=$$(( number == 1 ? 2379 : number * 10000 + 2379 )); \
-	  setsid $(QUICK_BIN) --name "m$$number" --data-dir "m$$number.orrery" \
+	  setsid $(ORRERY) --name "m$$number" --data-dir "m$$number.orrery" \
 	    --listen-client-urls "http://127.0.0.1:$$port" \
 	    --advertise-client-urls "http://127.0.0.1:$$port" \
 	    --listen-peer-urls "http://127.0.0.1:$$(( port + 1 ))" \
@@ -127,6 +120,7 @@ rust-tests-long: setup $(NEXTEST) ## those of them that are marked `long`
 check: setup deny ## formatting, lints, documentation, house rules, licences and advisories
 	cargo fmt --all --check
 	cargo fmt --manifest-path fuzz/Cargo.toml --check
+	tests/check-scripts.sh
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --document-private-items
 	cargo test --quiet --test tidy

@@ -11,12 +11,4 @@ missing=()
 for tool in "${!packages[@]}"; do
     PATH=$PATH:/usr/sbin:/sbin command -v "$tool" >/dev/null || missing+=("${packages[$tool]}")
 done
-[ "${#missing[@]}" -eq 0 ] && exit 0
-if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
-    echo "installing ${missing[*]}"
-    { apt-get install -y --no-install-recommends "${missing[@]}" \
-        || { apt-get update && apt-get install -y --no-install-recommends "${missing[@]}"; }; } >/dev/null
-else
-    echo "The harness needs what these Debian packages hold: ${missing[*]}" >&2
-    exit 1
-fi
+exec "$(dirname "$0")/../tests/install-packages.sh" "${missing[@]}"

@@ -5,6 +5,8 @@ set -uo pipefail
 cd "$(dirname "$0")/.."
 . tests/steps.sh
 
+# The cases of the released build read JSON with it.
+command -v jq >/dev/null || tests/install-packages.sh jq
 step check make --no-print-directory check
 # The etcd that the scripts of conformance run against, too.
 if command -v go >/dev/null; then

@@ -8,7 +8,9 @@ if [ ! -x "$cache/usr/bin/prometheus" ]; then
     work=$(mktemp -d -t orrery-prometheus-XXXXXX)
     trap 'rm -rf "$work"' EXIT
     cd "$work"
-    { apt-get update -qq && apt-get download -qq prometheus; } >&2
+    # Only updating the lists needs root.
+    [ "$(id -u)" = 0 ] && as_root= || as_root=sudo
+    { apt-get download -qq prometheus || { $as_root apt-get update -qq && apt-get download -qq prometheus; }; } >&2
     mkdir -p "$cache"
     dpkg-deb --extract prometheus_*.deb "$cache"
 fi

@@ -9,7 +9,7 @@
 #   files   files that a new setting, a new command and a new metric touch, by the patches in new/
 #   test    `make test` in a clean clone, all built before
 #   busy    `make test` beside a busy processor (RUNS=10), two at a time, in busy.csv; the last ten runs there count
-#   first   `make quick`, of which `make run` consists, on a machine that has nothing but a compiler and cargo
+#   first   the build of `make run`, on a machine that has nothing but a compiler and cargo
 #   speed   puts at full load, beside the build that RELEASED names
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -194,7 +194,7 @@ first() {
     mkdir "$work/home"
     local seconds
     seconds=$(timed env -u CARGO_TARGET_DIR HOME="$work/home" CARGO_HOME="$work/home/.cargo" \
-        RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" make -C "$work/clone" quick)
+        RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" make -C "$work/clone" optimised)
     row 'first `make run` on a machine that has nothing' "$(minutes "$seconds")" '<=' 25 min
 }
 
