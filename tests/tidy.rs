@@ -171,7 +171,8 @@ const NONDETERMINISTIC: &[&str] =
 /// A word, the only places that may have it, and what to say elsewhere.
 const PLACES: &[(&str, &[&str], &str)] = &[
     ("rocksdb::", &["src/server/storage"], "only `storage` names RocksDB"),
-    ("openraft::", &["src/server/raft"], "only `raft` names openraft"),
+    // The log filter names its targets, and none of its types.
+    ("openraft::", &["src/server/raft", "src/base/telemetry.rs"], "only `raft` names openraft"),
     (
         "env::",
         &["src/server/config", "src/base/tool"],

@@ -200,8 +200,8 @@ where
     let targets = Targets::new()
         .with_target("orrery", own)
         .with_target("openraft", own.min(LevelFilter::ERROR))
-        // Its API logs an error for each call that meets a stopped Raft, also after a clean stop. The
-        // callers get that error, and the cause of an unexpected stop is logged by the member.
+        // Its API logs an error for each call that meets a stopped Raft, even after a clean stop.
+        // Callers get that error, and the member logs the cause of an unexpected stop.
         .with_target("openraft::raft", LevelFilter::OFF)
         .with_default(own.min(LevelFilter::WARN));
     let lines = tracing_subscriber::fmt::layer()
