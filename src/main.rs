@@ -22,6 +22,7 @@ fn main() -> ExitCode {
 
 fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     if tool::program() == ETCDUTL {
+        base::permissions::restrict_umask();
         return server::cli::etcdutl(arguments);
     }
     let word = arguments.first().and_then(|first| first.to_str());

@@ -17,6 +17,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    permissions,
     proto::command::Role,
     types::{ClusterId, Format, Identity, MemberId},
 };
@@ -203,6 +204,19 @@ impl DataDir {
     /// Where snapshots are received and prepared.
     pub fn snapshots(&self) -> PathBuf {
         self.path.join("snapshots")
+    }
+
+    /// Makes all that holds keys or values private: earlier releases left the mode to the umask.
+    /// The directory itself keeps its mode, since it may be a mount point that others use too.
+    ///
+    /// # Errors
+    /// The first path whose mode can't be changed. All others have been changed.
+    pub fn make_private(&self) -> Result<(), (PathBuf, io::Error)> {
+        let entries = std::fs::read_dir(&self.path).into_iter().flatten().flatten();
+        let aside = entries.filter(|entry| is_set_aside(&entry.file_name()));
+        let own = [self.log(), self.state(), self.snapshots()].into_iter();
+        let paths = own.chain(aside.map(|entry| entry.path()));
+        paths.map(|path| permissions::make_private(&path)).fold(Ok(()), Result::and)
     }
 
     /// Made with the directory: a different number means another life of the member.

@@ -7,6 +7,7 @@ pub mod types;
 pub mod bbolt;
 pub mod data_dir;
 pub mod log;
+pub mod permissions;
 
 pub mod network;
 pub mod region;

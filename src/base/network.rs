@@ -184,6 +184,7 @@ async fn bind(address: &Address, shared: bool) -> io::Result<Box<dyn Listener>> 
         Address::Unix(path) => {
             remove_left_over(path).await?;
             let listener = UnixListener::bind(path)?;
+            crate::permissions::unrestrict(path)?;
             return Ok(Box::new(UnixSocket { listener, path: path.clone() }));
         }
     };

@@ -38,6 +38,7 @@ const USAGE_EXIT: u8 = 2;
 /// # Errors
 /// What went wrong in a tool.
 pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    base::permissions::restrict_umask();
     if arguments.first().is_some_and(|first| first == "snapshot") {
         return snapshot::run(arguments);
     }

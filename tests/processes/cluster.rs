@@ -18,6 +18,7 @@ mod lists;
 mod membership;
 mod moved;
 mod no_leader;
+mod permissions;
 mod power_loss;
 mod restarts;
 mod space;

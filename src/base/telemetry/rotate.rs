@@ -1,7 +1,7 @@
 //! A log file that is replaced when it is full, by the rules of lumberjack, which etcd uses.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
 };
@@ -10,6 +10,7 @@ use chrono::{DateTime, Local, NaiveDateTime, TimeDelta, Utc};
 use flate2::{Compression, write::GzEncoder};
 
 use super::Rotation;
+use crate::permissions::{create_log_dir, open_log};
 
 /// Between the file's name and its extension: when it was replaced.
 const STAMP: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -27,9 +28,9 @@ impl Rotated {
     /// Goes on where the file ends.
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotated> {
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            fs::create_dir_all(folder)?;
+            create_log_dir(folder)?;
         }
-        let file = OpenOptions::new().append(true).create(true).open(path)?;
+        let file = open_log(path)?;
         let size = file.metadata()?.len();
         Ok(Rotated { path: path.to_owned(), rotation, file, size })
     }
@@ -48,7 +49,7 @@ impl Rotated {
     fn rotate(&mut self) -> io::Result<()> {
         let backup = self.backup_path(Utc::now());
         fs::rename(&self.path, &backup)?;
-        self.file = OpenOptions::new().append(true).create(true).open(&self.path)?;
+        self.file = open_log(&self.path)?;
         self.size = 0;
         let (path, rotation) = (self.path.clone(), self.rotation);
         // Compressing takes a while, and logging does not wait for it.
@@ -130,7 +131,9 @@ fn compress(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(COMPRESSED);
     let written = (|| {
-        let mut encoder = GzEncoder::new(File::create(&name)?, Compression::default());
+        let file = open_log(Path::new(&name))?;
+        file.set_len(0)?;
+        let mut encoder = GzEncoder::new(file, Compression::default());
         io::copy(&mut File::open(path)?, &mut encoder)?;
         encoder.finish()?.sync_all()
     })();

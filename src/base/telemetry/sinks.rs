@@ -1,7 +1,7 @@
 //! Where log lines go.
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -9,6 +9,8 @@ use std::{
 
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
+
+use crate::permissions::open_log;
 
 use super::{Options, Output, journal::Journal, line, rotate::Rotated};
 
@@ -43,10 +45,7 @@ impl Sinks {
             Output::Journal => {
                 Journal::open().map(Sink::Journal).map_err(failed(Path::new(Journal::SOCKET)))
             }
-            Output::File(path) => {
-                let opened = OpenOptions::new().append(true).create(true).open(path);
-                opened.map(Sink::File).map_err(failed(path))
-            }
+            Output::File(path) => open_log(path).map(Sink::File).map_err(failed(path)),
             Output::Rotated(path, rotation) => {
                 let opened = Rotated::open(path, *rotation);
                 opened.map(|file| Sink::Rotated(Mutex::new(file))).map_err(failed(path))

@@ -140,6 +140,7 @@ async fn socket(address: &Address, shared: bool) -> std::io::Result<http::Listen
             remove_left_over(path).await?;
             let socket = UnixSocket::new_stream()?;
             socket.bind(path)?;
+            base::permissions::unrestrict(path)?;
             http::Listener::Unix(socket.listen(BACKLOG)?)
         }
     })

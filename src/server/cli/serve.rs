@@ -131,8 +131,12 @@ fn start(
 fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::Result<Then> {
     let token = Token { value: &config.founding.token, is_set: config.token_is_set };
     let mut data_dir = DataDir::open(&config.data_dir, token)?;
+    refuse_diverged(config, &data_dir)?;
     data_dir.hold(config.labels.role())?;
     wal_dir::prepare(&data_dir, adopt::wal_dir(config).as_deref())?;
+    if let Err((path, error)) = data_dir.make_private() {
+        warn!(path = %path.display(), %error, "cannot restrict access to the member's data");
+    }
     let tls = tls(config, &data_dir)?;
     if is_traced {
         info!("distributed tracing setup enabled");

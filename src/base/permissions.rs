@@ -1,0 +1,132 @@
+//! File modes: whatever holds keys or values is for the owner alone, 0600 or 0700.
+//!
+//! RocksDB creates its files with mode 0644 and its C interface has no setting for that, so the
+//! process restricts its umask. Log files and Unix sockets hold no values and are there for other
+//! programs; they get the mode that the original umask gives.
+
+use std::{
+    fs::{self, File, Permissions},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::OnceLock,
+};
+
+use nix::sys::stat::{Mode, umask};
+
+/// The permissions of the group and of all others.
+const NOT_OWNER: u32 = 0o077;
+
+/// The umask that the process was started with, once it has been restricted.
+static ORIGINAL_UMASK: OnceLock<u32> = OnceLock::new();
+
+/// Makes all files and directories that this process creates from now on private.
+pub fn restrict_umask() {
+    ORIGINAL_UMASK.get_or_init(|| {
+        let restricted = Mode::S_IRWXG | Mode::S_IRWXO;
+        let original = umask(restricted);
+        umask(original | restricted);
+        original.bits()
+    });
+}
+
+/// Gives a socket or directory that this process has just created the mode of the original umask.
+///
+/// # Errors
+/// The mode can't be changed.
+pub fn unrestrict(path: &Path) -> io::Result<()> {
+    unrestrict_to(path, 0o777)
+}
+
+fn unrestrict_to(path: &Path, mode: u32) -> io::Result<()> {
+    let Some(original) = ORIGINAL_UMASK.get() else { return Ok(()) };
+    fs::set_permissions(path, Permissions::from_mode(mode & !original))
+}
+
+/// Opens a log file for appending. A new one gets the mode of the original umask.
+///
+/// # Errors
+/// The file can't be opened or created.
+pub fn open_log(path: &Path) -> io::Result<File> {
+    let is_new = !path.exists();
+    let file = File::options().append(true).create(true).open(path)?;
+    if is_new {
+        // Some file systems have no modes; the log is wanted all the same.
+        let _ = unrestrict_to(path, 0o666);
+    }
+    Ok(file)
+}
+
+/// Creates a directory for log files, and its missing parents, with the mode of the original umask.
+///
+/// # Errors
+/// A directory can't be created.
+pub fn create_log_dir(dir: &Path) -> io::Result<()> {
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(dir)?;
+    for dir in missing {
+        // As in `open_log`.
+        let _ = unrestrict(dir);
+    }
+    Ok(())
+}
+
+/// Removes all access of the group and of others from `path` and all that it contains. `path` may
+/// be a symbolic link or missing; links inside it are not followed.
+///
+/// # Errors
+/// The first path whose mode can't be changed, such as a file of another user. All others have been
+/// changed.
+pub fn make_private(path: &Path) -> Result<(), (PathBuf, io::Error)> {
+    let mut failure = None;
+    let mut pending = vec![(path.to_owned(), fs::metadata(path))];
+    while let Some((path, metadata)) = pending.pop() {
+        let restrict = || {
+            let metadata = metadata?;
+            if metadata.is_dir() {
+                let entries = fs::read_dir(&path)?.flatten();
+                pending.extend(entries.map(|entry| (entry.path(), entry.metadata())));
+            }
+            let mode = metadata.permissions().mode();
+            match metadata.is_symlink() || mode & NOT_OWNER == 0 {
+                true => Ok(()),
+                false => fs::set_permissions(&path, Permissions::from_mode(mode & !NOT_OWNER)),
+            }
+        };
+        if let Err(error) = restrict()
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            failure.get_or_insert((path, error));
+        }
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn a_tree_becomes_private_and_links_inside_it_are_not_followed() {
+        let home = TempDir::new().unwrap();
+        let at = |name: &str| home.path().join(name);
+        fs::create_dir_all(at("tree/inner")).unwrap();
+        fs::write(at("tree/inner/file"), "").unwrap();
+        fs::write(at("outside"), "").unwrap();
+        symlink(at("outside"), at("tree/link")).unwrap();
+        symlink(at("tree"), at("entry")).unwrap();
+        let names = ["tree", "tree/inner", "tree/inner/file", "outside"];
+        for (name, mode) in names.into_iter().zip([0o755, 0o775, 0o644, 0o644]) {
+            fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
+        }
+        make_private(&at("entry")).unwrap();
+        make_private(&at("missing")).unwrap();
+        let modes = names.map(|name| fs::metadata(at(name)).unwrap().permissions().mode() & 0o777);
+        assert_eq!(modes, [0o700, 0o700, 0o600, 0o644]);
+    }
+}

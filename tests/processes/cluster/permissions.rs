@@ -1,0 +1,65 @@
+//! Other users of the machine can read nothing that holds keys or values.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use nix::sys::stat::{Mode, umask};
+use tempfile::TempDir;
+
+use testkit::members::Setup;
+
+/// Everything below a directory. Links are followed, and a file that vanishes is left out.
+fn tree(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.flat_map(|entry| [vec![entry.path()], tree(&entry.path())].concat()).collect()
+}
+
+fn mode(path: &Path) -> Option<u32> {
+    fs::metadata(path).ok().map(|metadata| metadata.permissions().mode() & 0o777)
+}
+
+#[track_caller]
+fn assert_private(dir: &Path) {
+    let mut paths = tree(dir);
+    assert!(paths.iter().any(|path| path.ends_with("CURRENT")), "{paths:?}");
+    paths.retain(|path| mode(path).is_some_and(|mode| mode & 0o077 != 0));
+    assert_eq!(paths, Vec::<PathBuf>::new());
+}
+
+#[tokio::test]
+async fn data_is_private_in_an_open_directory_and_after_an_earlier_release() {
+    // The members inherit it. No other test needs another umask.
+    umask(Mode::from_bits_truncate(0o022));
+    let home = TempDir::new().unwrap();
+    let at = |name: &str| home.path().join(name);
+    let mut setup = Setup::new(1);
+    let data_dir = setup.data_dirs[0].clone();
+    fs::create_dir(&data_dir).unwrap();
+    fs::create_dir(at("wal")).unwrap();
+    setup.flags.extend([
+        format!("--wal-dir={}", at("wal").display()),
+        format!("--log-outputs=stderr,{}", at("member.log").display()),
+        format!("--listen-metrics-urls=unix://{}", at("metrics.sock").display()),
+    ]);
+    let mut cluster = setup.start().await;
+    let mut client = cluster.client(0).await;
+    client.put("secret", "value", None).await.unwrap();
+    client.defragment().await.unwrap();
+    assert_private(&data_dir);
+    // These hold no values, and other programs need them.
+    let modes = [&data_dir, &at("member.log"), &at("metrics.sock")].map(|path| mode(path));
+    assert_eq!(modes, [0o755, 0o644, 0o755].map(Some));
+
+    cluster.stop(0).await;
+    for dir in ["log", "state"].map(|name| data_dir.join(name)) {
+        for path in tree(&dir).into_iter().chain([dir]) {
+            let open = if path.is_dir() { 0o755 } else { 0o644 };
+            fs::set_permissions(&path, Permissions::from_mode(open)).unwrap();
+        }
+    }
+    cluster.restart(&[0]).await.unwrap();
+    assert_private(&data_dir);
+}
