@@ -2,6 +2,7 @@
 //! cluster.
 
 mod damaged;
+mod history;
 mod noted;
 mod recovering;
 mod restoring;

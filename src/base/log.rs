@@ -104,6 +104,11 @@ pub struct Options {
 pub struct Meter(Arc<Shared>);
 
 impl Meter {
+    /// As [`Log::state`].
+    pub fn state(&self) -> State {
+        self.0.state()
+    }
+
     /// Index up to which entries must go, so that no more than `bytes_max` of records stay; `None`
     /// when no more are there. Counts what is on disk.
     pub fn excess(&self, bytes_max: u64) -> Option<u64> {

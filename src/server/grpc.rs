@@ -63,7 +63,7 @@ pub use self::{
     who::CommonName,
 };
 pub(crate) use self::{gate::is_grpc, slow::slow_calls, who::of_call as who_calls};
-use crate::node::{Credentials, Node};
+use crate::node::{Credentials, Node, Serves};
 use base::proto::{
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
@@ -156,16 +156,35 @@ pub fn ways(
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);
     let (metrics, let_in) = (metrics.clone(), let_in(&node.credentials));
+    let stopping = until_outvoted(node, &stopping, last);
     let gate = Arc::new(Gate { admission, settings: node.settings, metrics, let_in, stopping });
     Ways { router: gated(routes, gate.clone()), short: Some(ShortWay::new(gate, kv)) }
+}
+
+/// Cancelled with `stopping`, or once this member's keys are known to differ from the majority's:
+/// open streams end then, too.
+fn until_outvoted(
+    node: &Node,
+    stopping: &CancellationToken,
+    tasks: &TaskTracker,
+) -> CancellationToken {
+    let (ending, care) = (stopping.child_token(), node.care.clone());
+    let outvoted = ending.clone();
+    tasks.spawn(ending.clone().run_until_cancelled_owned(async move {
+        care.outvoted().await;
+        outvoted.cancel();
+    }));
+    ending
 }
 
 fn admission(node: &Node) -> Admission {
     let (status, timing) = (node.status.clone(), node.status.clone());
     let election_timeout = move || timing.timing().election;
+    let care = node.care.clone();
+    let serves = move || if care.is_outvoted() { Serves::Diverged } else { status.serves() };
     Admission {
         leadership: Leadership::new(node.status.leader(), election_timeout),
-        serves: Arc::new(move || status.serves()),
+        serves: Arc::new(serves),
     }
 }
 

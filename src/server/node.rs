@@ -65,6 +65,8 @@ pub enum Ended {
     DataLost,
     /// Its data is damaged, and the others can do without it until it has joined again.
     Damaged,
+    /// Its data is not the cluster's history, for this reason. It must not start on it again.
+    Diverged(String),
     /// The cluster was recovered by force without it, and is another one now.
     LeftOut,
     /// It was told to become a cluster of its own, and must start again as one.

@@ -9,9 +9,11 @@ mod apply;
 mod arrivals;
 mod campaign;
 mod config;
+mod divergence;
 mod force_new_cluster;
 mod formats;
 pub mod frame;
+mod history_check;
 mod incoming;
 mod leadership;
 mod log_store;
@@ -30,6 +32,7 @@ mod runtime;
 mod silence;
 mod start;
 mod succession;
+mod terms;
 mod traced;
 mod type_config;
 mod witness;
@@ -52,6 +55,7 @@ pub(crate) use answering::Answering;
 pub use applied::Applied;
 pub(crate) use apply::decode_logged;
 pub use apply::{Content, Notice, Origin, Outcome, Outlet};
+pub use divergence::Divergence;
 pub use force_new_cluster::{FORCED_ENTRIES, Forced, force_new_cluster};
 pub use formats::{Formats, Note};
 pub use frame::PAYLOAD_BYTES_MAX;
@@ -61,6 +65,7 @@ pub use peers::{PeerError, Peers};
 pub use proposing::ProposeError;
 pub use read_index::{Held, ReadError};
 pub use start::{FirstElection, Parts, StartError};
+pub use terms::Terms;
 pub use type_config::founding_membership;
 pub use workers::{Threads, Workers};
 
@@ -69,6 +74,7 @@ use base::types::MemberId;
 pub use base::types::Timing;
 use campaign::Candidacy;
 pub(crate) use campaign::Follower;
+pub(crate) use history_check::HistoryCheck;
 use pictures::Pictures;
 use runs::{Call, Runs};
 use type_config::{TypeConfig, openraft_index};
@@ -93,6 +99,7 @@ struct Shared {
     pictures: Pictures,
     snapshots_received: TaskTracker,
     candidacy: Candidacy,
+    history: HistoryCheck,
     heard: leadership::Heard,
     silence: silence::Silence,
     log: base::log::Meter,
@@ -203,6 +210,17 @@ impl Raft {
             self.is_stopped().then(|| reason.to_string())
         };
         self.until(ended).await.unwrap_or_else(|| "Raft has ended".into())
+    }
+
+    /// Returns once this member's data is known not to be the cluster's history. It has stopped
+    /// voting and following by then, and must end.
+    pub async fn diverged(&self) -> Divergence {
+        self.0.history.divergence().await
+    }
+
+    /// The check behind [`Raft::diverged`].
+    pub(crate) fn history(&self) -> &HistoryCheck {
+        &self.0.history
     }
 
     /// Voters of the newest membership; of a joint one, both halves.

@@ -251,6 +251,12 @@ impl Cluster {
         self.setup.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     }
 
+    /// Environment variables of every start from now on.
+    pub fn set_environment(&mut self, variables: &[(&str, &str)]) {
+        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        self.setup.environment = variables.iter().map(owned).collect();
+    }
+
     /// Flags that a member alone is started with from now on.
     pub fn set_own_flags(&mut self, at: usize, flags: &[&str]) {
         let all = &mut self.setup.own_flags;
@@ -381,23 +387,29 @@ impl Cluster {
         member.process = Some(process);
     }
 
-    fn arguments(&self, at: usize) -> Vec<String> {
-        let member = &self.members[at];
+    /// The flags that say which member of which cluster this is; `snapshot restore` takes them too.
+    pub fn identity_flags(&self, at: usize) -> Vec<String> {
         let everybody: Vec<String> =
             self.indices().iter().map(|&at| format!("m{at}={}", self.peer_url(at))).collect();
-        let state = if member.founder { "new" } else { "existing" };
-        let flag = |name: &str, value: &str| format!("--{name}={value}");
         vec![
-            flag("name", &format!("m{at}")),
-            flag("data-dir", path_text(&member.data_dir)),
-            flag("listen-client-urls", &member.client_port.url()),
-            flag("advertise-client-urls", &member.client_port.url()),
-            flag("listen-peer-urls", &member.peer_port.url()),
-            flag("initial-advertise-peer-urls", &member.peer_port.url()),
-            flag("initial-cluster", &everybody.join(",")),
-            flag("initial-cluster-state", state),
-            flag("initial-cluster-token", path_text(self.setup.home.path())),
+            format!("--name=m{at}"),
+            format!("--data-dir={}", path_text(self.data_dir(at))),
+            format!("--initial-advertise-peer-urls={}", self.peer_url(at)),
+            format!("--initial-cluster={}", everybody.join(",")),
+            format!("--initial-cluster-token={}", path_text(self.setup.home.path())),
         ]
+    }
+
+    fn arguments(&self, at: usize) -> Vec<String> {
+        let state = if self.members[at].founder { "new" } else { "existing" };
+        let mut arguments = self.identity_flags(at);
+        arguments.extend([
+            format!("--listen-client-urls={}", self.endpoint(at)),
+            format!("--advertise-client-urls={}", self.endpoint(at)),
+            format!("--listen-peer-urls={}", self.peer_url(at)),
+            format!("--initial-cluster-state={state}"),
+        ]);
+        arguments
     }
 
     /// The member that leads, once one does.

@@ -7,13 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{DataDir, Error, IDENTITY_FILE, read, take};
+use super::{
+    DataDir, Error, IDENTITY_FILE,
+    history::{DIVERGED_FILE, STARTS_FILE},
+    read, take,
+};
 
 /// Followed by the time.
 const ASIDE: &str = "damaged-";
 
 /// What a member is made of. The identity goes first: what an interruption leaves is then nobody's.
-const OWN: [&str; 4] = [IDENTITY_FILE, "log", "state", "snapshots"];
+const OWN: [&str; 6] = [IDENTITY_FILE, "log", "state", "snapshots", STARTS_FILE, DIVERGED_FILE];
 
 impl DataDir {
     /// Tells at any later time whether the directory is still this member's. One that can't be

@@ -5,8 +5,11 @@ use std::process::ExitCode;
 use tracing::{error, warn};
 
 use super::member::Serving;
-use crate::node::Ended;
-use base::types::ClusterId;
+use crate::{config::Config, node::Ended};
+use base::{data_dir::DataDir, types::ClusterId};
+
+const REPLACE_MEMBER: &str = "remove the member and add it again with an empty data directory, or \
+                              start it with --join";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Then {
@@ -56,6 +59,13 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
             );
             return Then::Damaged;
         }
+        Ended::Diverged(reason) => {
+            error!(reason, "the data of this member is not the cluster's; {REPLACE_MEMBER}");
+            if let Err(error) = serving.mark_diverged(&reason) {
+                error!(%error, "cannot mark the data directory as diverged");
+            }
+            return Then::Damaged;
+        }
         Ended::Damaged => return Then::Damaged,
         Ended::Failed(reason) => {
             error!(reason, "the member can't go on");
@@ -66,4 +76,15 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
         }
     }
     Then::End(ExitCode::FAILURE)
+}
+
+/// Refuses a data directory that was marked as diverged, unless it is to found a new cluster.
+pub(super) fn refuse_diverged(config: &Config, data_dir: &DataDir) -> anyhow::Result<()> {
+    let Some(reason) = data_dir.divergence() else { return Ok(()) };
+    anyhow::ensure!(
+        config.settings.force_new_cluster,
+        "--data-dir {}: the data of this member is not the cluster's: {reason}; {REPLACE_MEMBER}",
+        data_dir.path().display()
+    );
+    Ok(data_dir.clear_divergence()?)
 }

@@ -130,6 +130,9 @@ fn damage(config: &Config, look: Look) -> Option<String> {
         Ok(data_dir) => data_dir,
         Err(error) => return error.is_damage().then(|| error.to_string()),
     };
+    if let Some(reason) = data_dir.divergence().filter(|_| !config.settings.force_new_cluster) {
+        return Some(reason);
+    }
     let (has_log, has_state) =
         (data_dir.log().symlink_metadata().is_ok(), data_dir.state().exists());
     if data_dir.identity().is_none() {

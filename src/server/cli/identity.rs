@@ -73,8 +73,11 @@ pub(super) async fn identify(
         ClusterState::New => {
             let cluster = ids::cluster_id(founders.iter().map(|member| MemberId(member.id)));
             let identity = Identity { cluster, member: MemberId(own.id) };
-            refuse_second_bootstrap(config, identity, &founders, reach).await?;
-            Ok(Who { identity, founders })
+            let others = refuse_second_bootstrap(config, identity, &founders, reach).await?;
+            // An empty majority would outvote the restored member. As members that join, they get
+            // its state instead.
+            let is_restored = others.iter().any(|other| is_restored(other, identity));
+            Ok(Who { identity, founders: if is_restored { Vec::new() } else { founders } })
         }
         ClusterState::Existing => {
             let identity = join(config, &own, &founders, reach).await?;
@@ -109,13 +112,14 @@ pub(super) fn founders(founding: &Founding) -> Vec<Member> {
 }
 
 /// A member that comes to a running cluster without data has lost it, and with it the votes that it
-/// gave: it must not come back under its old id.
+/// gave: it must not come back under its old id. Returns the cluster as each other founder has it.
 async fn refuse_second_bootstrap(
     config: &Config,
     identity: Identity,
     founders: &[Member],
     reach: &Reach,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<Cluster>> {
+    let mut answers = Vec::new();
     for other in founders.iter().filter(|member| member.id != identity.member.0) {
         for url in &other.peer_ur_ls {
             // A member that does not answer is taken not to have started either.
@@ -132,9 +136,17 @@ async fn refuse_second_bootstrap(
                 identity.cluster,
                 cluster.id
             );
+            answers.push(cluster);
         }
     }
-    Ok(())
+    Ok(answers)
+}
+
+/// Whether another member holds a state of this cluster although no member has run in it yet.
+fn is_restored(cluster: &Cluster, identity: Identity) -> bool {
+    cluster.id == identity.cluster
+        && !cluster.members.is_empty()
+        && !cluster.members.iter().any(|member| has_run(cluster, member))
 }
 
 /// A member that has started has told the others; an etcd does so by its client URLs.

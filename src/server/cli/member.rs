@@ -75,7 +75,11 @@ pub(super) async fn start(
     data_dir.bind(who.identity)?;
     let options = options(&config, &data_dir, who, reach, threads)?;
     let (is_intact, scratch) = (Arc::new(data_dir.is_intact()), Some(data_dir.snapshots()));
-    let care = care::Options { is_intact: Some(is_intact), scratch, ..care };
+    let start_number = data_dir.count_start().unwrap_or_else(|error| {
+        warn!(%error, "cannot count this start in the data directory");
+        0
+    });
+    let care = care::Options { is_intact: Some(is_intact), scratch, start_number, ..care };
     let member = Running::start(Options { credentials, care, ..options }).await?;
     data_dir.finish_recovery()?;
 
@@ -120,6 +124,11 @@ impl Serving {
     /// Notes that the member is to be a cluster of its own when it starts again.
     pub(super) fn begin_recovery(&self, recovery: Recovery) -> Result<(), data_dir::Error> {
         self.data_dir.begin_recovery(recovery)
+    }
+
+    /// Marks the data directory, so that no member starts on it again.
+    pub(super) fn mark_diverged(&self, reason: &str) -> std::io::Result<()> {
+        self.data_dir.mark_diverged(reason)
     }
 
     /// Whether the data directory is still there, and this member's.

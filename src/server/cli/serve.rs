@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use super::{
     adopt, credentials,
-    ended::{Then, next},
+    ended::{Then, next, refuse_diverged},
     healing::{self, Look},
     member::{self, PeerTls, Serving, Tls},
     wal_dir,

@@ -43,6 +43,8 @@ pub(crate) enum Refusal {
     NotSupportedForLearner,
     /// Other members have the keys.
     Witness,
+    /// A majority of the voters has other keys.
+    Diverged,
     ClientApiVersion,
     Stopped,
     MessageTooLarge {
@@ -77,6 +79,7 @@ impl Admission {
             Serves::Everybody => true,
             Serves::AsLearner => method.learner != Learner::Refuses,
             Serves::Nobody => method.is_about_the_cluster(),
+            Serves::Diverged => !method.serves_data(),
         };
         if !is_served {
             self.voter_only()?;
@@ -97,6 +100,7 @@ impl Admission {
             Serves::Everybody => Ok(()),
             Serves::AsLearner => Err(Refusal::NotSupportedForLearner),
             Serves::Nobody => Err(Refusal::Witness),
+            Serves::Diverged => Err(Refusal::Diverged),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Response headers: the member that answered, its term and the revision.
+//! Response headers: the member that answered, the term of its applied state, and the revision.
 
 use crate::node::{Error, Freshness, Node, Reader, StatusHandle};
 use base::{
@@ -22,11 +22,18 @@ impl Header {
     /// Keeps the revision if there is one.
     pub(crate) fn fill(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        *header = Some(filled(self.identity, self.status.term(), revision));
+        *header = Some(filled(self.identity, self.status.terms().newest(), revision));
+    }
+
+    /// The same for a read of this member's store, with the term of the view that answered. The
+    /// member may have applied later terms since it opened the view.
+    pub(crate) fn fill_read(&self, header: &mut Option<ResponseHeader>) {
+        let revision = header.as_ref().map_or(0, |header| header.revision);
+        *header = Some(filled(self.identity, self.status.terms().at(revision), revision));
     }
 
     pub(crate) fn at(&self, revision: Revision) -> Option<ResponseHeader> {
-        Some(filled(self.identity, self.status.term(), revision.get()))
+        Some(filled(self.identity, self.status.terms().newest(), revision.get()))
     }
 
     /// At the newest revision that this member has applied.
@@ -37,7 +44,7 @@ impl Header {
 
     /// For answers that are not about the key space.
     pub(crate) fn without_revision(&self) -> Option<ResponseHeader> {
-        Some(filled(self.identity, self.status.term(), 0))
+        Some(filled(self.identity, self.status.terms().newest(), 0))
     }
 }
 

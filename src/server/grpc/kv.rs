@@ -77,7 +77,7 @@ impl kv_server::Kv for Kv {
         let span = spans::of_range("range", &range);
         let read = self.read(&who, range, &asked, parts::read_range).instrument(span);
         let (mut read, facts) = read.await?;
-        self.header.fill(&mut read.response.header);
+        self.header.fill_read(&mut read.response.header);
         let mut answer = read.answer(|| self.views())?;
         self.levels.tell(&asked, facts, answer.metadata_mut());
         Ok(answer)
@@ -99,7 +99,7 @@ impl kv_server::Kv for Kv {
         let read = self.read(&who, range, &asked, Chunks::begin).instrument(span);
         let (chunks, facts) = read.await?;
         let mut header = chunks.header();
-        self.header.fill(&mut header);
+        self.header.fill_read(&mut header);
         let messages = chunks.messages(header, self.views(), self.settings.max_request_bytes);
         let mut answer = Response::new(messages);
         self.levels.tell(&asked, facts, answer.metadata_mut());
@@ -153,7 +153,7 @@ impl kv_server::Kv for Kv {
         }
         let span = spans::of_reading_txn(&txn);
         let (mut read, facts) = self.read_txn(&who, txn, &asked).instrument(span).await?;
-        self.header.fill(&mut read.response.header);
+        self.header.fill_read(&mut read.response.header);
         let mut answer = read.answer(|| self.views())?;
         self.levels.tell(&asked, facts, answer.metadata_mut());
         Ok(answer)

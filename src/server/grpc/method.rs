@@ -73,6 +73,12 @@ impl Method {
         matches!(asked, (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show"))
     }
 
+    /// Whether its answers come from this member's keys or leases.
+    pub(crate) fn serves_data(&self) -> bool {
+        matches!(self.service, KV | WATCH | LEASE | LOCK | ELECTION)
+            || matches!((self.service, self.name), (MAINTENANCE, "Snapshot") | (CARE, "History"))
+    }
+
     /// Whether a call may wait for others indefinitely, so that a stop of the server must end it.
     pub(crate) fn is_endless(&self) -> bool {
         let waits = matches!((self.service, self.name), (LOCK, "Lock") | (ELECTION, "Campaign"));

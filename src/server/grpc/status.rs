@@ -272,6 +272,10 @@ impl From<Refusal> for Status {
                 Code::Unavailable,
                 "etcdserver: this member is a witness, which holds no keys; ask another one",
             ),
+            Refusal::Diverged => (
+                Code::Unavailable,
+                "etcdserver: the data of this member differs from the cluster's; ask another one",
+            ),
             Refusal::ClientApiVersion => {
                 (Code::InvalidArgument, "etcdserver: invalid client api version")
             }

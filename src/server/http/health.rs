@@ -70,6 +70,9 @@ pub(super) fn checker(node: &Node) -> Checker {
 
 async fn make(check: Check, node: &Node) -> Result<(), String> {
     match check {
+        Check::DataCorruption | Check::Alarms { .. } if node.care.is_outvoted() => {
+            Err("the data of this member differs from the cluster's".to_owned())
+        }
         Check::Leader => {
             node.status.leader().borrow().map(drop).ok_or_else(|| "RAFT NO LEADER".to_owned())
         }

@@ -60,6 +60,8 @@ pub struct Options {
     pub flags: Vec<String>,
     /// Whether the data directory is still there.
     pub is_intact: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// How often a member has started on the data directory, this start included; 0 if unknown.
+    pub start_number: u64,
     /// The program that restores a connected cluster from a snapshot.
     pub rebuild_source_with: Option<PathBuf>,
     /// Where a trial restore, or that snapshot, may be made.
@@ -75,6 +77,8 @@ struct Shared {
     timeline: Timeline,
     backup: watch::Sender<shipping::Progress>,
     damage: watch::Sender<Option<damage::Damage>>,
+    /// How this member's keys differ from those of a majority of the voters, once they do.
+    outvoted: watch::Sender<Option<String>>,
     admissions: Mutex<joining::Memory>,
     survey: overview::Surveyor,
 }
@@ -131,8 +135,9 @@ impl Reception {
 impl Care {
     /// The handle, and the work behind it.
     pub(crate) fn new(parts: Parts, reception: &Reception) -> (Care, BoxFuture<'static, ()>) {
-        let (timeline, backup, damage, admissions, survey) = Default::default();
-        let care = Care(Arc::new(Shared { parts, timeline, backup, damage, admissions, survey }));
+        let (timeline, backup, damage, outvoted, admissions, survey) = Default::default();
+        let shared = Shared { parts, timeline, backup, damage, outvoted, admissions, survey };
+        let care = Care(Arc::new(shared));
         // It is set only here.
         let _ = reception.0.set(Arc::downgrade(&care.0));
         let own = care.clone();

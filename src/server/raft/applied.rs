@@ -7,11 +7,13 @@ use std::{
 
 use tokio::sync::oneshot;
 
+use super::terms::Terms;
+
 /// How far this member has applied the log, and the waits for it to go further.
 ///
 /// Kept apart from openraft's own metrics because those wake every waiter at every change.
 #[derive(Clone, Default)]
-pub struct Applied(Arc<Mutex<Progress>>);
+pub struct Applied(Arc<(Mutex<Progress>, Terms)>);
 
 #[derive(Default)]
 struct Progress {
@@ -27,6 +29,11 @@ impl Applied {
     /// Index of the newest applied entry, 0 when there is none.
     pub fn index(&self) -> u64 {
         self.lock().index.unwrap_or(0)
+    }
+
+    /// The terms of the applied entries.
+    pub fn terms(&self) -> &Terms {
+        &self.0.1
     }
 
     /// Returns once the entry at `index` has been applied.
@@ -70,7 +77,7 @@ impl Applied {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Progress> {
-        self.0.lock().expect("no code panics while it holds this lock")
+        self.0.0.lock().expect("no code panics while it holds this lock")
     }
 }
 

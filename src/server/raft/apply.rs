@@ -19,6 +19,7 @@ pub(crate) use handle::{ApplyHandle, SnapshotData, open_position};
 
 use super::{applied::Applied, formats::Formats, meter::Metered, traced::Traced};
 use crate::{
+    cluster,
     settings::Settings,
     state_machine::{self, InForce, Payload, StateMachine},
     storage::{self, Position, Storage},
@@ -121,6 +122,18 @@ impl Applier {
         Ok(())
     }
 
+    /// Takes the terms from a state that was opened or replaced.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub(crate) fn read_terms(&self) -> Result<(), storage::Error> {
+        let terms = self.applied.terms();
+        terms.raise_least(cluster::table::least_term(&self.storage.snapshot())?);
+        let term = self.machine.position().applied.map_or(0, |id| id.term);
+        terms.applied(term, self.machine.revision());
+        Ok(())
+    }
+
     async fn run(mut self, mut inbox: mpsc::Receiver<Job>) {
         while let Some(job) = inbox.recv().await {
             // A caller that is gone needs no answer.
@@ -144,6 +157,7 @@ impl Applier {
         if self.gaps == Gaps::Refused {
             check_continues(self.machine.position().applied, &entries)?;
         }
+        stall_on_purpose(&entries);
         let spans = self.traced.apply(entries.iter().map(|entry| entry.id));
         let contents = entries.iter().map(|entry| (entry.id, content(entry)));
         let contents: Vec<(LogId, Content)> = contents.collect();
@@ -151,6 +165,9 @@ impl Applier {
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
         metered.end(&applied, self.settings.warning_apply_duration);
         self.tell_slow(start.elapsed(), &contents);
+        for ((id, _), applied) in contents.iter().zip(&applied) {
+            self.applied.terms().applied(id.term, applied.revision);
+        }
         self.tell_watchers(&mut applied);
         drop(spans);
         let outcomes = contents
@@ -219,6 +236,7 @@ impl Applier {
         METERS.snapshots.synced.observe(begun.elapsed());
         let (storage, in_force) = (self.storage.clone(), self.in_force.clone());
         self.machine = StateMachine::open_telling(storage, in_force).map_err(io::Error::other)?;
+        self.read_terms().map_err(io::Error::other)?;
         self.hub.reset(self.machine.revision());
         (self.outlet)(Notice::Replaced(id));
         self.applied.advance(id.index);
@@ -230,6 +248,20 @@ impl Applier {
         );
         Ok(())
     }
+}
+
+/// In a build for tests, `FAILPOINTS=apply-stalled=sleep(MS)` delays each batch that puts the key
+/// `stall-apply`.
+fn stall_on_purpose(_entries: &[state_machine::Entry]) {
+    fail::fail_point!(
+        "apply-stalled",
+        _entries.iter().any(|entry| {
+            use base::proto::command::command::Operation::Put;
+            matches!(&entry.payload, Payload::Command(Command { operation: Some(Put(put)), .. })
+                if put.key == "stall-apply")
+        }),
+        |_| ()
+    );
 }
 
 /// A log with a hole must not be applied in silence.

@@ -17,6 +17,7 @@ use super::{
     apply::{SnapshotData, open_position},
     arrivals::Arrivals,
     leadership::Heard,
+    log_store::LogStore,
     message::{self, AppendReply, Failed, TransferReply},
     peers::Arriving,
     type_config::{
@@ -32,19 +33,21 @@ use base::{telemetry::METERS, types::MemberId};
 pub struct Incoming {
     heard: Heard,
     arrivals: Arrivals,
+    log: LogStore,
     raft: Raft,
 }
 
 impl Incoming {
-    pub(crate) fn new(raft: Raft, heard: Heard, storage: Storage) -> Incoming {
+    pub(crate) fn new(raft: Raft, heard: Heard, storage: Storage, log: LogStore) -> Incoming {
         let arrivals = Arrivals::new(storage, heard.clone());
-        Incoming { heard, arrivals, raft }
+        Incoming { heard, arrivals, log, raft }
     }
 
     pub(crate) async fn vote(
         &self,
         request: message::VoteRequest,
     ) -> Result<message::VoteReply, Failed> {
+        self.raft.history().candidate(request.vote, request.last)?;
         let open = VoteRequest {
             vote: vote_to_open(request.vote),
             last_log_id: request.last.map(log_id_to_open),
@@ -71,8 +74,9 @@ impl Incoming {
         &self,
         request: message::AppendRequest,
     ) -> Result<AppendReply, Failed> {
+        self.raft.history().append(&request)?;
         self.raft.hear(request.vote);
-        let prev = request.prev;
+        let (leader, prev) = (request.vote, request.prev);
         let last = request.entries.last().map(|entry| entry.id).or(prev);
         let request = open_append(request)?;
         let reply = self.raft.open().await.append_entries(request).await.map_err(failed)?;
@@ -85,7 +89,10 @@ impl Incoming {
                 AppendReply::HigherVote(vote_from_open(&vote))
             }
             AppendEntriesResponse::Conflict => match prev {
-                Some(prev) => AppendReply::Conflict(prev),
+                Some(prev) => {
+                    self.raft.history().heartbeat_conflicted(leader, prev);
+                    AppendReply::Conflict(prev)
+                }
                 None => return Err(Failed("nothing can conflict with an empty log".into())),
             },
         };
@@ -99,8 +106,9 @@ impl Incoming {
         requests: impl Stream<Item = message::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<AppendReply, Failed>> {
         // A request that does not decode ends the stream: the sender finds its connection closed.
-        let raft = self.raft.clone();
+        let (raft, history) = (self.raft.clone(), self.raft.history().clone());
         let requests = requests
+            .take_while(move |request| std::future::ready(history.append(request).is_ok()))
             .inspect(move |request| raft.hear(request.vote))
             .map(open_append)
             .take_while(|request| std::future::ready(request.is_ok()))
@@ -159,6 +167,7 @@ impl Incoming {
         let _under_way = self.raft.0.snapshots_received.token();
         let metered = METERS.snapshots.received.begin(from);
         let start = arriving.start.clone();
+        self.raft.history().leader(start.vote, start.last)?;
         let membership = decode_stored_membership(start.meta).map_err(failed)?;
         let position = Position { applied: start.last, membership };
         let import = self.arrivals.take_in(from, arriving).await.map_err(Failed)?;
@@ -170,6 +179,9 @@ impl Incoming {
         let open = self.raft.open().await;
         let installed = open.install_full_snapshot(vote_to_open(start.vote), snapshot).await;
         let reply = installed.map_err(failed)?;
+        // openraft does not wait for the disk if the log already covers the snapshot, but the
+        // leader takes the reply for an acknowledgement.
+        self.log.flushed().await.map_err(failed)?;
         METERS.snapshots.saved.observe(metered.succeeded());
         info!(%from, index = start.last.map_or(0, |last| last.index), "installed a snapshot");
         Ok(message::SnapshotReply { vote: vote_from_open(&reply.vote) })

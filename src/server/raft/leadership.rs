@@ -107,6 +107,17 @@ pub(super) struct Shown {
     pub(super) participants: Participants,
 }
 
+impl Shown {
+    /// With the receiver of the leadership, which is unknown at first.
+    pub(super) fn new(
+        leader: watch::Sender<Option<MemberId>>,
+        participants: Participants,
+    ) -> (Shown, watch::Receiver<Leadership>) {
+        let (leadership, receiver) = watch::channel(Leadership::default());
+        (Shown { leadership, leader, participants }, receiver)
+    }
+}
+
 /// Judges which member leads and which ones take part, at every change and once per heartbeat,
 /// until Raft has ended.
 pub(super) async fn watch(id: MemberId, runs: Runs, heard: Heard, mut shown: Shown) {

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use self::agreement::{Ballot, Search, is_same};
 use super::{
+    HistoryCheck,
     message::{
         self, AppendReply, ConfirmReply, ConfirmRequest, Reply, Request, TransferReply, VoteReply,
     },
@@ -52,6 +53,7 @@ pub(crate) struct Outgoing {
     pictures: Pictures,
     traced: Traced,
     ballot: Ballot,
+    history: HistoryCheck,
 }
 
 /// A client for one member, for as long as this member leads or stands for election.
@@ -76,11 +78,11 @@ impl Outgoing {
         peers: Peers,
         leader: watch::Receiver<Option<MemberId>>,
         timeout: Duration,
-        pictures: &Pictures,
-        traced: &Traced,
+        (pictures, traced, history): (&Pictures, &Traced, &HistoryCheck),
     ) -> Outgoing {
         let (pictures, traced) = (pictures.clone(), traced.clone());
-        Outgoing { peers, leader, timeout, pictures, traced, ballot: Ballot::default() }
+        let (ballot, history) = (Ballot::default(), history.clone());
+        Outgoing { peers, leader, timeout, pictures, traced, ballot, history }
     }
 
     fn way(&self, to: u64, lane: Lane) -> Way {
@@ -111,6 +113,8 @@ impl Way {
     }
 
     async fn ask_vote(&self, request: message::VoteRequest) -> Result<VoteReply, OpenError> {
+        let Outgoing { history, timeout, .. } = &self.shared;
+        history.exchange(self.to, *timeout).await.map_err(open_error)?;
         match self.ask(Request::Vote(request)).await? {
             Reply::Vote(reply) => {
                 self.shared.ballot.answered(self.to, &reply);
@@ -241,6 +245,7 @@ impl Way {
         &self,
         beat: message::AppendRequest,
     ) -> Result<StreamAppendResult<TypeConfig>, OpenError> {
+        self.shared.history.heartbeat_sent(self.to, &beat);
         let has_quorum = self.shared.leader.borrow().is_some();
         let question = Request::Confirm(ConfirmRequest { vote: beat.vote });
         if !has_quorum && self.ask(question).await? == Reply::Confirm(ConfirmReply { held: true }) {
@@ -403,6 +408,7 @@ mod tests {
         peers::{Gate, Identity, Options, Refusal},
     };
     use base::{
+        log::{self, FaultyFiles, Log},
         network::Sockets,
         types::{ClusterId, Vote},
     };
@@ -432,7 +438,12 @@ mod tests {
         });
         let traced = Traced::default();
         let (leader, timeout) = (watch::channel(None).1, Duration::from_secs(1));
-        Outgoing::new(peers, leader, timeout, &Pictures::new(1), &traced).way(to, lane)
+        let options =
+            log::Options { dir: "log".into(), group: 0, segment_bytes: 4096, cache_bytes: 0 };
+        let (log, _) = Log::open(Arc::new(FaultyFiles::new(1)), options).unwrap();
+        let history =
+            HistoryCheck::new(Default::default(), Default::default(), log.meter(), peers.clone());
+        Outgoing::new(peers, leader, timeout, (&Pictures::new(1), &traced, &history)).way(to, lane)
     }
 
     /// openraft pauses inside its stream of requests, so a client that takes none gets no pause.

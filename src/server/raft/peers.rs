@@ -129,6 +129,8 @@ struct Shared {
     incoming: Incoming,
     /// At most one line a second about connections that come to nothing.
     strangers: Seldom,
+    /// Notified whenever an urgent connection comes up.
+    established: Arc<Notify>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -162,6 +164,7 @@ impl Peers {
             peers: Mutex::default(),
             incoming: Incoming::default(),
             strangers: Seldom::default(),
+            established: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
@@ -219,6 +222,20 @@ impl Peers {
         }
     }
 
+    /// The same for addresses at which other members have reached it.
+    pub(crate) fn set_reported_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
+        if let Some(peer) = self.shared.peers().get(&member)
+            && peer.addresses.report(addresses)
+        {
+            peer.wake();
+        }
+    }
+
+    /// Where the member was reached last, and where it is listed.
+    pub(crate) fn known_addresses(&self, member: MemberId) -> Vec<PeerUrl> {
+        self.shared.peers().get(&member).map(|peer| peer.addresses.known()).unwrap_or_default()
+    }
+
     /// Where the member was reached last, if it is not listed there.
     pub(crate) fn found_at(&self, member: MemberId) -> Option<PeerUrl> {
         self.shared.peers().get(&member).and_then(|peer| peer.addresses.found())
@@ -245,6 +262,18 @@ impl Peers {
             Some(Link::Up { since }) => Some(since),
             Some(Link::Dialling | Link::Down { .. }) | None => None,
         }
+    }
+
+    /// The members to which the urgent connection is up.
+    pub(crate) fn connected_members(&self) -> Vec<MemberId> {
+        let peers = self.shared.peers();
+        let up = peers.iter().filter(|(_, peer)| matches!(*peer.link.borrow(), Link::Up { .. }));
+        up.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns once an urgent connection has come up since the last return. For one caller only.
+    pub(crate) async fn next_connection(&self) {
+        self.shared.established.notified().await;
     }
 
     /// The state of the urgent connection to the member, and its changes.
@@ -423,6 +452,7 @@ impl Shared {
             patience: self.patience.clone(),
             round_trips: round_trips.clone(),
             reached: Arc::clone(&wakes[1]),
+            established: Arc::clone(&self.established),
         };
         let replication_lane = replication::Lane {
             dialer: self.dialer(member, Lane::Replication, Arc::clone(&addresses)),

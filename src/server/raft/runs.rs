@@ -33,7 +33,7 @@ use tokio_util::{
 use tracing::error;
 
 use super::{
-    MetricsReceiver, OpenMetrics, OpenRaft, StartError, Timing, apply::ApplyHandle,
+    HistoryCheck, MetricsReceiver, OpenMetrics, OpenRaft, StartError, Timing, apply::ApplyHandle,
     config::openraft_config, log_store::LogStore, outgoing::Outgoing, peers::Peers,
     pictures::Pictures, runtime, traced::Traced,
 };
@@ -59,6 +59,7 @@ pub(super) struct Makings {
     pub(super) campaigns: Arc<AtomicBool>,
     pub(super) pictures: Pictures,
     pub(super) traced: Traced,
+    pub(super) history: HistoryCheck,
     pub(super) random: StdRng,
 }
 
@@ -103,7 +104,8 @@ impl Makings {
         let (log, machine) = (self.log.in_hand(&hands), self.machine.in_hand(&hands));
         let limit = timing.heartbeat * 5;
         let (peers, leader) = (self.peers.clone(), self.leader.clone());
-        let outgoing = Outgoing::new(peers, leader, limit, &self.pictures, &self.traced);
+        let shared = (&self.pictures, &self.traced, &self.history);
+        let outgoing = Outgoing::new(peers, leader, limit, shared);
         let built = OpenRaft::build(self.id.0, Arc::new(config), outgoing, log, machine);
         let built = runtime::seeded(self.random.random(), built).await;
         let open = built.map_err(|fatal| StartError::Raft(fatal.to_string()))?;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    Leadership, Outlet, Raft, Shared, Timing,
+    HistoryCheck, Outlet, Raft, Shared, Timing,
     applied::Applied,
     apply::{Applier, Gaps, open_position},
     campaign::Candidacy,
@@ -35,12 +35,15 @@ use crate::{
 };
 use base::{
     log::{self, Log, Writer},
-    types::{MemberId, Version},
+    proto::peer::ProcessStart,
+    types::{MemberId, Version, Vote},
 };
 
 /// Everything that a member of the group is made of.
 pub struct Parts {
     pub id: MemberId,
+    /// Which start of the member this is.
+    pub start: ProcessStart,
     pub timing: Timing,
     pub settings: Settings,
     pub log: Log,
@@ -108,7 +111,11 @@ impl Raft {
             formats: parts.peers.formats(),
             settings: parts.settings,
         };
+        applier.read_terms()?;
         applier.catch_up(&parts.log)?;
+        let position = (applier.machine.position().applied, applied.clone());
+        let (meter, peers) = (parts.log.meter(), parts.peers.clone());
+        let history = HistoryCheck::new(parts.start, position, meter.clone(), peers);
         let (_, membership) = open_position(applier.machine.position().clone())?;
         let (watched, participants) = Participants::new(Some(membership.membership()));
 
@@ -116,31 +123,27 @@ impl Raft {
         let (machine, applying) = applier.split(parts.log.clone(), pictures.clone());
         parts.workers.run("apply", applying)?;
         parts.workers.run("log", parts.writer.run())?;
+        raise_vote(&parts.log, applied.terms().at_least(0)).await?;
         let durable = parts.storage.clone();
-        let (meter, durable) = (parts.log.meter(), Arc::new(move || durable.durable()));
-        let log = LogStore::new(parts.log, durable, traced.clone());
+        let log = LogStore::new(parts.log, Arc::new(move || durable.durable()), traced.clone());
         let (leader_shown, leader) = watch::channel(None);
         let (kept, campaigns) = (log.kept.clone(), Arc::new(AtomicBool::new(true)));
         let makings = Makings {
             id: parts.id,
             settings: parts.settings,
-            log,
+            log: log.clone(),
             machine,
             peers: parts.peers.clone(),
             leader: leader.clone(),
             campaigns: campaigns.clone(),
             pictures: pictures.clone(),
             traced,
+            history: history.clone(),
             random: StdRng::seed_from_u64(parts.seed),
         };
         let runs = Runs::new(makings, parts.timing).await?;
 
-        let (leadership_shown, leadership) = watch::channel(Leadership::default());
-        let shown = leadership::Shown {
-            leadership: leadership_shown,
-            leader: leader_shown,
-            participants: watched,
-        };
+        let (shown, leadership) = leadership::Shown::new(leader_shown, watched);
         tokio::spawn(leadership::watch(parts.id, runs.clone(), heard.clone(), shown));
         let raft = Raft(Arc::new(Shared {
             id: parts.id,
@@ -153,12 +156,13 @@ impl Raft {
             pictures,
             snapshots_received: TaskTracker::new(),
             candidacy: Candidacy::new(campaigns),
+            history,
             heard: heard.clone(),
             silence: Silence::default(),
             log: meter,
             kept,
         }));
-        let incoming = Incoming::new(raft.clone(), heard.clone(), parts.storage);
+        let incoming = Incoming::new(raft.clone(), heard.clone(), parts.storage, log);
         Ok((raft, incoming, FirstElection::new(heard, parts.timing, !parts.seed)))
     }
 
@@ -167,6 +171,15 @@ impl Raft {
         self.0.runs.now().start(first.seed);
         tokio::spawn(first.hold(self.clone()));
         tokio::spawn(self.clone().watch_for_vacancy());
+    }
+}
+
+/// Makes the next election's term exceed `least`, the term that the cluster had before it was
+/// restored or adopted. The vote is for no member.
+async fn raise_vote(log: &Log, least: u64) -> io::Result<()> {
+    match log.state().vote.map_or(0, |vote| vote.term) < least {
+        true => log.save_vote(Vote { term: least, node: 0, committed: false }).await,
+        false => Ok(()),
     }
 }
 

@@ -26,6 +26,8 @@ async fn cluster(flags: &[&str]) -> Option<(Cluster, Vec<std::path::PathBuf>)> {
     setup.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
     // What is applied is flushed at the next look.
     setup.flags.push("--snapshot-count=1".to_owned());
+    // These tests are about etcd's checks; the digests would end the member first.
+    setup.flags.push("--digest-interval=0s".to_owned());
     let data_dirs = setup.data_dirs.clone();
     let cluster = setup.start().await;
     let mut client = cluster.client(0).await;

@@ -213,6 +213,38 @@ async fn two_members_become_one_without_the_leader() {
     Box::pin(two_become_one(true)).await;
 }
 
+/// As Talos and k0s do it: a machine leaves by asking its own member.
+#[tokio::test]
+async fn a_member_that_removes_itself_is_told_that_it_was_removed() {
+    let mut setup = Setup::new(4);
+    setup.flags.push("--strict-reconfig-check=false".to_owned());
+    let mut cluster = setup.start().await;
+    for leads in [false, true, false] {
+        let leader = cluster.leader().await;
+        let at = cluster.indices().into_iter().find(|at| (*at == leader) == leads).unwrap();
+        let own = id(&cluster.endpoint(at), &format!("m{at}")).await;
+        let left = cluster.client(at).await.member_remove(own).await.unwrap();
+        cluster.forget(at);
+        assert_eq!(left.members().len(), cluster.indices().len());
+        assert!(left.members().iter().all(|member| member.id() != own));
+        assert!(cluster.ended(at).await.success());
+    }
+}
+
+/// Bitnami's start script waits for the first line, and monitoring alerts on the second.
+#[tokio::test]
+async fn members_log_connections_in_etcds_words_and_no_error_at_a_clean_stop() {
+    let mut cluster = Cluster::start(3).await;
+    let traffic = Traffic::start(cluster.endpoints());
+    traffic.flows(SOME_WRITES).await.unwrap();
+    for at in 0..3 {
+        cluster.stop(at).await;
+        let log = cluster.log(at);
+        assert!(log.contains("established TCP streaming connection with remote peer"), "{log}");
+        assert!(!log.contains("\"level\":\"error\""), "{log}");
+    }
+}
+
 #[tokio::test]
 async fn a_member_without_its_data_is_refused_and_comes_back_under_another_id() {
     let _turn = machine::exclusive();

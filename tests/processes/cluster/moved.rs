@@ -89,6 +89,26 @@ async fn members_that_have_all_moved_find_each_other() {
     }
 }
 
+/// Their flags have each other's old address, so only the third member knows both new ones. It
+/// lacks entries, so one of the two must lead, and the other can't have the list changed by it.
+#[tokio::test]
+async fn two_members_that_move_together_find_each_other_through_the_third() {
+    let mut cluster = Cluster::start(3).await;
+    let old: Vec<String> = (0..3).map(|at| format!("m{at}={}", cluster.peer_url(at))).collect();
+    cluster.stop(2).await;
+    cluster.client(0).await.put("key", "1", None).await.unwrap();
+    cluster.kill(&[0, 1]);
+    for at in [0, 1] {
+        cluster.move_peers(at);
+        cluster.set_own_flags(at, &[&format!("--initial-cluster={}", old.join(","))]);
+    }
+    // It has the new addresses in its flags.
+    cluster.restart(&[0, 1, 2]).await.unwrap();
+    for (through, at) in [(0, 1), (1, 0)] {
+        until_listed(&cluster, through, at).await;
+    }
+}
+
 #[tokio::test]
 async fn members_that_have_taken_each_others_addresses_are_listed_there() {
     let mut cluster = Cluster::start(3).await;

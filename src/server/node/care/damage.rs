@@ -53,7 +53,7 @@ impl Care {
                 }
             }
         };
-        tokio::join!(looking, self.keep_scrubbing(), self.heal());
+        tokio::join!(looking, self.keep_scrubbing(), self.heal(), self.leave_if_outvoted());
     }
 
     /// Reads all files regularly, and as soon as a read has met damage.
@@ -99,7 +99,36 @@ impl Care {
             false => ("that of others, and no majority agrees,", differs.revision),
         };
         let what = format!("its data differs from {others} in {prefixes}, at revision {revision}");
+        if differs.is_outvoted {
+            self.0.outvoted.send_replace(Some(what.clone()));
+        }
         self.found(what, differs.is_outvoted);
+    }
+
+    /// Whether a majority of the voters has other keys than this member. It serves none then.
+    pub fn is_outvoted(&self) -> bool {
+        self.0.outvoted.borrow().is_some()
+    }
+
+    /// Returns once [`Care::is_outvoted`] holds, with the difference.
+    pub async fn outvoted(&self) -> String {
+        let mut outvoted = self.0.outvoted.subscribe();
+        let what = outvoted.wait_for(Option::is_some).await.ok().and_then(|what| what.clone());
+        what.expect("the sender lives as long as this handle")
+    }
+
+    /// A member that can't heal ends, so that its clients move to the others. Those are a quorum:
+    /// a majority of all voters has just agreed against it.
+    async fn leave_if_outvoted(&self) {
+        let parts = self.parts();
+        if parts.options.joins {
+            return;
+        }
+        let what = self.outvoted().await;
+        if parts.raft.leads() {
+            jobs::hand_over(&parts.raft, None, parts.raft.timing().election).await;
+        }
+        parts.end.send_replace(Some(Ended::Diverged(what)));
     }
 
     fn found(&self, what: String, is_certain: bool) {

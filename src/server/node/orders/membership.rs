@@ -7,10 +7,12 @@
 
 use std::time::{Duration, SystemTime};
 
+use tokio::sync::watch;
+
 use crate::{
     cluster::{self, Members, Role},
     node::{
-        Error,
+        Ended, Error,
         members::ask::Leader,
         requests::{
             propose::Proposer,
@@ -42,6 +44,8 @@ pub struct Membership {
     pub(crate) reader: Reader,
     pub(crate) settings: Settings,
     pub(crate) timeout: Duration,
+    /// Why this member ends, once another member has told it.
+    pub(crate) ended: watch::Receiver<Option<Ended>>,
 }
 
 /// How long a voter must have been connected to count as healthy, as in etcd.
@@ -89,6 +93,30 @@ impl Membership {
     /// The change was refused, or its outcome is unknown.
     pub async fn remove(&self, id: MemberId) -> Result<Vec<Member>, Error> {
         self.may_remove(id).await?;
+        match id == self.identity.member {
+            true => self.leave().await,
+            false => self.propose_removal(id).await,
+        }
+    }
+
+    /// Removes this member. The leader stops replicating to it at some point, so it may never see
+    /// the removal in its own log. That the others refuse it as removed is proof enough.
+    async fn leave(&self) -> Result<Vec<Member>, Error> {
+        let id = self.identity.member;
+        let mut others = self.list(false).await?;
+        others.retain(|member| member.id != id.0);
+        let mut ended = self.ended.clone();
+        let is_removed = |ended: &Option<Ended>| *ended == Some(Ended::Removed);
+        let refused = async { ended.wait_for(is_removed).await.is_ok() };
+        tokio::select! {
+            // The refusal also stops this member, which fails the proposal.
+            biased;
+            true = refused => Ok(others),
+            removed = self.propose_removal(id) => removed,
+        }
+    }
+
+    async fn propose_removal(&self, id: MemberId) -> Result<Vec<Member>, Error> {
         let remove = Operation::MemberRemove(MemberRemoveRequest { id: id.0 });
         let (_, members) = self.change(remove).await?;
         self.until_voter(id, false).await?;

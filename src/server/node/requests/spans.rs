@@ -162,6 +162,8 @@ pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
         | Request::LeaseOrder(_)
         | Request::Versions(_)
         | Request::Arrived(_)
+        | Request::History(_)
+        | Request::Addresses(_)
         | Request::Log(_)
         | Request::HashKv(_)
         | Request::RegionLead(_)

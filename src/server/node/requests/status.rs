@@ -8,7 +8,7 @@ use crate::{
     alarm::Alarms,
     cluster::{Labels, Members, Role, Versions},
     node::Options,
-    raft::{Leadership, Raft},
+    raft::{Leadership, Raft, Terms},
     storage::{Sizes, Storage},
 };
 use base::types::{ClusterId, Identity, MemberId, Timing};
@@ -37,6 +37,8 @@ pub enum Serves {
     AsLearner,
     /// A witness, which reports on the cluster and does nothing else.
     Nobody,
+    /// A majority has other keys, so it serves neither keys nor leases until it is replaced.
+    Diverged,
 }
 
 /// Tells the status of a running member. Clones share it.
@@ -67,7 +69,7 @@ impl StatusHandle {
         let Leadership { leader, term } = *self.raft.leadership().borrow();
         Status {
             leader,
-            term,
+            term: self.terms().at_least(term),
             committed_index: self.raft.committed_index(),
             applied_index: self.raft.applied().index(),
             is_learner: self.is_learner(),
@@ -108,7 +110,12 @@ impl StatusHandle {
         self.alarms.borrow().clone()
     }
 
-    /// The Raft term, for headers.
+    /// The terms of the applied state, for headers.
+    pub fn terms(&self) -> &Terms {
+        self.raft.applied().terms()
+    }
+
+    /// Raft's current term, which may be ahead of the applied state.
     pub fn term(&self) -> u64 {
         self.raft.leadership().borrow().term
     }

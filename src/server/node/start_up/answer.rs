@@ -20,7 +20,7 @@ use crate::{
         orders::survivors::Survivors,
         state::hashes::Hashes,
         throughput::Ledger,
-        upkeep::whereabouts::Whereabouts,
+        upkeep::{addresses, whereabouts::Whereabouts},
     },
     raft::{Applied, Held, ProposeError, Raft, ReadError},
 };
@@ -122,13 +122,7 @@ impl Answers {
                 Some(answer) => Reply::LeaseTimeToLive(answer),
                 None => not_leader,
             },
-            Request::LeaseOrder(_) => match self.keeper.by_deadline().await {
-                Some(ids) => {
-                    let ids = ids.into_iter().map(LeaseId::get).collect();
-                    Reply::LeaseOrder(LeaseOrderReply { ids })
-                }
-                None => not_leader,
-            },
+            Request::LeaseOrder(_) => self.lease_order().await.unwrap_or(not_leader),
             Request::HashKv(ask) => {
                 Reply::HashKv(corruption::answer(&self.hashes, ask.revision).await)
             }
@@ -154,6 +148,8 @@ impl Answers {
             Request::Arrived(arrived) => {
                 Reply::Arrived(self.whereabouts.arrived(from, arrived).await)
             }
+            Request::History(history) => Reply::History(self.raft.history().answer(from, history)),
+            Request::Addresses(asked) => Reply::Addresses(addresses::answer(&self.raft, asked)),
             Request::Versions(asked) => Reply::Versions(self.programs.own(asked).await),
             // A member that can't read its store has nothing that a cluster could go on with.
             Request::Log(_) => Reply::Log(self.survivors.log().unwrap_or_default()),
@@ -161,6 +157,12 @@ impl Answers {
             Request::Care(asked) => Reply::Care(self.reception.answer(from, *asked).await.into()),
             Request::Clusters(_) | Request::Passed(_) => self.desk.answer(request).await,
         }
+    }
+
+    /// `None` unless this member leads.
+    async fn lease_order(&self) -> Option<Reply> {
+        let ids = self.keeper.by_deadline().await?.into_iter().map(LeaseId::get).collect();
+        Some(Reply::LeaseOrder(LeaseOrderReply { ids }))
     }
 
     /// `None` unless this member leads.
@@ -265,6 +267,8 @@ fn needs_keys(request: &Request) -> bool {
         | Request::Timing(_)
         | Request::Log(_)
         | Request::Arrived(_)
+        | Request::History(_)
+        | Request::Addresses(_)
         | Request::Usage(_)
         | Request::Care(_)
         | Request::Versions(_) => false,

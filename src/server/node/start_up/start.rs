@@ -30,13 +30,18 @@ use crate::{
             told::Told,
         },
         upkeep::{
+            addresses,
             introduce::{Introduction, address_members, introduce, set_addresses},
             whereabouts::Traveller,
         },
     },
     raft::{Answering, Incoming, Parts, Peers, Raft, StartError, peers},
 };
-use base::{network::PeerUrl, proto::etcdserverpb::Member, types::Timing};
+use base::{
+    network::PeerUrl,
+    proto::{etcdserverpb::Member, peer::ProcessStart},
+    types::Timing,
+};
 
 /// A member that runs.
 pub struct Running {
@@ -74,6 +79,7 @@ impl Running {
         let ports = open_ports(&peers, &options.peer_listen).await?;
         let (raft, incoming, first_election) = Raft::start(Parts {
             id: options.identity.member,
+            start: ProcessStart { number: options.care.start_number, run: options.epoch },
             timing,
             settings: options.settings,
             log,
@@ -97,13 +103,13 @@ impl Running {
         let introduction = Introduction::new(&options, !founders.is_empty(), end.clone());
         let asking = (handles.node.reader.clone(), handles.node.proposer.clone());
         let watchman = Watchman::new(comparison, options.corruption, asking, told.alarms);
+        let connecting = connection_jobs(&raft, &members);
         let jobs = [
             jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
             jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
             roles::keep_log(&options, raft.clone(), storage.clone(), meter),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             told.compactions.run(storage, raft.clone()).boxed(),
-            address_members(peers.clone(), members.clone(), raft.participants()).boxed(),
             introduce(handles.node.clone(), raft.clone(), members.clone(), introduction).boxed(),
             Traveller::new(&options, &handles.node.membership, &members, &end).run().boxed(),
             handles.placement.clone().keep(handles.node.proposer.clone()).boxed(),
@@ -112,7 +118,7 @@ impl Running {
             handles.node.space.clone().watch(raft.clone()).boxed(),
             watchman.run(raft.clone()).boxed(),
         ];
-        let (tasks, stop) = run_all(handles.work.into_iter().chain(jobs));
+        let (tasks, stop) = run_all(handles.work.into_iter().chain(jobs).chain(connecting));
         Ok(Running {
             node: handles.node,
             raft,
@@ -146,6 +152,7 @@ impl Running {
         };
         tokio::select! {
             reason = self.raft.stopped() => Ended::Failed(reason),
+            divergence = self.raft.diverged() => Ended::Diverged(divergence.to_string()),
             Some(ended) = told => ended,
             Some(()) = self.left() => Ended::Removed,
         }
@@ -238,6 +245,18 @@ fn answer_others(
     });
     ports.into_iter().for_each(|port| peers.serve(port, handler.clone()));
     options.founders.iter().for_each(|founder| set_addresses(peers, founder));
+}
+
+/// What keeps this member connected to the right members, at their present addresses.
+fn connection_jobs(
+    raft: &Raft,
+    members: &watch::Receiver<Arc<Members>>,
+) -> [BoxFuture<'static, ()>; 3] {
+    [
+        address_members(raft.peers().clone(), members.clone(), raft.participants()).boxed(),
+        addresses::look_for_members(raft.clone(), members.clone()).boxed(),
+        raft.history().clone().watch_connections().boxed(),
+    ]
 }
 
 /// Runs the work in the background until the returned token is cancelled.

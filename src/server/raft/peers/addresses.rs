@@ -12,6 +12,8 @@ pub(super) struct Addresses {
     listed: ArcSwap<Vec<PeerUrl>>,
     /// Tried only while it can't be reached where it is listed.
     others: ArcSwap<Vec<PeerUrl>>,
+    /// Where other members have reached it. Tried like `others`.
+    reported: ArcSwap<Vec<PeerUrl>>,
     /// Where it was reached last, if that is one of the others.
     found: ArcSwapOption<PeerUrl>,
 }
@@ -31,6 +33,11 @@ impl Addresses {
         replace(&self.others, others)
     }
 
+    /// Whether that changes anything.
+    pub(super) fn report(&self, reported: Vec<PeerUrl>) -> bool {
+        replace(&self.reported, reported)
+    }
+
     /// Where it was reached last, and where it is listed.
     pub(super) fn known(&self) -> Vec<PeerUrl> {
         let (found, listed) = (self.found(), self.listed.load());
@@ -41,7 +48,9 @@ impl Addresses {
     /// Those that [`Addresses::known`] lacks.
     pub(super) fn unknown(&self) -> Vec<PeerUrl> {
         let known = self.known();
-        self.others.load().iter().filter(|url| !known.contains(url)).cloned().collect()
+        let (others, reported) = (self.others.load(), self.reported.load());
+        let reported = reported.iter().filter(|url| !others.contains(url));
+        others.iter().chain(reported).filter(|url| !known.contains(url)).cloned().collect()
     }
 
     /// Notes that it was reached there.

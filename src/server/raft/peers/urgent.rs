@@ -62,6 +62,8 @@ pub(super) struct Lane {
     pub(super) round_trips: RoundTrips,
     /// Tells the replication lane that the member is there.
     pub(super) reached: Arc<Notify>,
+    /// Shared by the lanes to all members.
+    pub(super) established: Arc<Notify>,
 }
 
 impl Lane {
@@ -74,10 +76,17 @@ impl Lane {
                     trouble.is_over();
                     failures = 0;
                     info!(member = %self.dialer.target, "connected");
+                    // etcd's words, which start scripts such as Bitnami's wait for.
+                    info!(
+                        local_member_id = %self.dialer.identity.member,
+                        remote_peer_id = %self.dialer.target,
+                        "established TCP streaming connection with remote peer"
+                    );
                     let since = Instant::now();
                     self.link.send_replace(Link::Up { since });
                     let _connected = self.dialer.meter.connected();
                     self.reached.notify_one();
+                    self.established.notify_one();
                     let end = self.converse(wire).await;
                     info!(member = %self.dialer.target, "disconnected: {end}");
                     self.link.send_replace(Link::Dialling);

@@ -73,7 +73,7 @@ impl Handles {
             ((storage.clone(), watch.clone()), (told.compactions.clone(), told.hashes.clone()));
         let (reader, reading) = Reader::new(raft.clone(), leader.clone(), state, kept, timeout);
         let credentials = credentials(options, raft, storage, told, (&proposer, &reader));
-        let membership = membership(options, raft, &leader, (&proposer, &reader));
+        let membership = membership(options, raft, &leader, (&proposer, &reader), &end);
         let versions = versions(options, raft, told, (&proposer, &programs));
         let downgrades = Downgrades { proposer: proposer.clone(), reader: reader.clone() };
         let space = space(options, storage, told, (&proposer, &reader));
@@ -207,8 +207,10 @@ fn membership(
     raft: &Raft,
     leader: &Leader,
     (proposer, reader): (&Proposer, &Reader),
+    end: &watch::Sender<Option<Ended>>,
 ) -> Membership {
     Membership {
+        ended: end.subscribe(),
         identity: options.identity,
         raft: raft.clone(),
         leader: leader.clone(),

@@ -1,0 +1,140 @@
+//! Rules that prove that a member's data is not the cluster's history.
+//!
+//! Raft assumes that a member never forgets an entry or a vote, and that all members start from the
+//! same state. Operators break both assumptions: they revert a disk to an earlier copy, or restore
+//! members from different snapshots. openraft does not check them, so these rules do.
+
+use base::types::{LogId, MemberId, Vote};
+
+/// Why this member must not take part in the cluster any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Divergence {
+    #[error(
+        "the Raft log lacks entry {index}, which this member had acknowledged to member {to}: the \
+         data directory was reverted to an earlier copy, or the disk lost synced writes"
+    )]
+    LostEntries { to: MemberId, index: u64 },
+    #[error(
+        "member {by} voted for this member in term {term}, which this member has no record of: the \
+         data directory was reverted to an earlier copy, or the disk lost synced writes"
+    )]
+    LostVote { by: MemberId, term: u64 },
+    #[error(
+        "another process runs as this member, or has run since this copy of the data directory \
+         was made, according to member {by}: this copy lacks the votes and entries of that process"
+    )]
+    EarlierCopy { by: MemberId },
+    #[error(
+        "this member was restored from a snapshot, and the leader {leader} from a different \
+         snapshot or from none: restore all members from the same snapshot"
+    )]
+    OtherSnapshot { leader: MemberId },
+    #[error(
+        "the log of the leader {leader} conflicts with entry {index}, which this member knows to \
+         be committed: another member was reverted to an earlier copy, and this data directory may \
+         hold acknowledged writes that the cluster has lost"
+    )]
+    ConflictingCommit { leader: MemberId, index: u64 },
+}
+
+/// Whether this is the position of a restored state. Its `node` is a digest of the snapshot, or 0
+/// if the release that restored it wrote none.
+fn is_restored(id: LogId) -> bool {
+    (id.term, id.index) == (0, 1)
+}
+
+/// Whether two restored states may be the same.
+fn is_same_snapshot(one: LogId, other: LogId) -> bool {
+    is_restored(one)
+        && is_restored(other)
+        && (one.node == other.node || one.node == 0 || other.node == 0)
+}
+
+/// Checks entries of a leader's log against the newest entry that is committed here.
+///
+/// `held` is this member's vote. Only a leader with at least that vote is certain to have all that
+/// is committed here. Along one log the writers never decrease, so an entry at or before the
+/// committed index can't be from a later writer than the committed entry.
+pub(super) fn of_leader(
+    (held, committed): (Option<Vote>, Option<LogId>),
+    leader: Vote,
+    entries: impl IntoIterator<Item = LogId>,
+) -> Option<Divergence> {
+    let committed = committed?;
+    let is_stale = held.is_some_and(|held| (leader.term, leader.node) < (held.term, held.node));
+    let conflicts = |id: LogId| match id.index == committed.index {
+        true => id != committed && !is_same_snapshot(id, committed),
+        false => (id.term, id.node) > (committed.term, committed.node),
+    };
+    let mut covered = entries.into_iter().take_while(|id| id.index <= committed.index);
+    let leader = MemberId(leader.node);
+    match is_restored(committed) {
+        // Every leader of the cluster has the restored state, whatever its term.
+        true => covered.any(conflicts).then_some(Divergence::OtherSnapshot { leader }),
+        false => (!is_stale && covered.any(conflicts))
+            .then_some(Divergence::ConflictingCommit { leader, index: committed.index }),
+    }
+}
+
+/// Whether this member was restored, and a candidate whose log ends at `last` starts from another
+/// snapshot or from none. A candidate that has followed a leader is not judged here.
+pub(super) fn has_other_origin(committed: Option<LogId>, last: Option<LogId>) -> bool {
+    let Some(restored) = committed.filter(|id| is_restored(*id)) else { return false };
+    last.is_none_or(|last| last.term == 0 && !is_same_snapshot(last, restored))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id((term, node, index): (u64, u64, u64)) -> LogId {
+        LogId { term, node, index }
+    }
+
+    /// This member holds a vote of term 5; the leader is member 2.
+    #[track_caller]
+    fn check(committed: (u64, u64, u64), term: u64, entries: &[(u64, u64, u64)], diverges: bool) {
+        let vote = |term, node| Vote { term, node, committed: true };
+        let own = (Some(vote(5, 1)), Some(id(committed)));
+        let found = of_leader(own, vote(term, 2), entries.iter().copied().map(id));
+        assert_eq!(found.is_some(), diverges, "{found:?}");
+    }
+
+    #[test]
+    fn a_current_leader_must_have_what_is_committed() {
+        check((5, 1, 90), 6, &[(4, 3, 80), (5, 1, 81)], false);
+        check((5, 1, 90), 6, &[(5, 1, 90), (6, 2, 91)], false);
+        check((5, 1, 90), 6, &[(6, 2, 95)], false);
+        check((5, 1, 90), 6, &[(5, 1, 88), (6, 2, 89)], true);
+        check((5, 1, 90), 6, &[(6, 2, 90)], true);
+        check((5, 1, 90), 6, &[(4, 3, 90)], true);
+        check((5, 1, 90), 5, &[(5, 2, 89)], true);
+    }
+
+    #[test]
+    fn a_deposed_leader_may_have_other_entries() {
+        check((3, 1, 90), 4, &[(4, 2, 89), (4, 2, 90)], false);
+    }
+
+    #[test]
+    fn a_restored_member_follows_only_a_leader_from_the_same_snapshot() {
+        check((0, 77, 1), 1, &[(0, 77, 1), (1, 2, 2)], false);
+        check((0, 77, 1), 1, &[(0, 78, 1), (1, 2, 2)], true);
+        check((0, 77, 1), 1, &[(0, 2, 0), (1, 2, 1)], true);
+        // Earlier releases write no digest.
+        check((0, 77, 1), 1, &[(0, 0, 1)], false);
+        check((0, 0, 1), 1, &[(0, 77, 1)], false);
+    }
+
+    #[test]
+    fn a_restored_member_votes_only_for_a_candidate_from_the_same_snapshot() {
+        let other = |own, last: Option<_>| has_other_origin(Some(id(own)), last.map(id));
+        assert!(!other((0, 77, 1), Some((0, 77, 1))));
+        assert!(!other((0, 77, 1), Some((0, 0, 1))));
+        assert!(!other((0, 77, 1), Some((3, 2, 40))));
+        assert!(!other((3, 2, 40), Some((0, 78, 1))));
+        assert!(other((0, 77, 1), Some((0, 78, 1))));
+        assert!(other((0, 77, 1), Some((0, 2, 0))));
+        assert!(other((0, 77, 1), None));
+    }
+}

@@ -1,0 +1,53 @@
+//! The term in a header is that of the state that answered. Patroni tells stale members by it.
+
+use std::time::{Duration, Instant};
+
+use etcd_client::{Client, GetOptions, Txn, TxnOp};
+use tokio::time::sleep;
+
+use testkit::{machine::announce, members::Cluster};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The value of `primary` with the header's term: by a range, and by a transaction.
+async fn read_locally(client: &mut Client) -> (String, [u64; 2]) {
+    let local = || Some(GetOptions::new().with_serializable());
+    let got = client.get("primary", local()).await.unwrap();
+    let txn = client.txn(Txn::new().and_then([TxnOp::get("primary", local())])).await.unwrap();
+    let terms = [got.header(), txn.header()].map(|header| header.unwrap().raft_term());
+    (got.kvs()[0].value_str().unwrap().to_owned(), terms)
+}
+
+#[tokio::test]
+async fn a_member_that_has_voted_in_a_new_term_answers_old_data_with_the_old_term() {
+    let mut cluster = Cluster::start(3).await;
+    let slow = (cluster.leader().await + 1) % 3;
+    cluster.stop(slow).await;
+    cluster.set_environment(&[("FAILPOINTS", "apply-stalled=pause")]);
+    cluster.restart(&[slow]).await.unwrap();
+    if !cluster.log(slow).contains("broken on purpose") {
+        return announce("SKIPPED: the server under test has no failpoints");
+    }
+    let mut behind = cluster.client(slow).await;
+    let put = behind.put("primary", "db1", None).await.unwrap();
+    let old_term = put.header().unwrap().raft_term();
+
+    let leader = cluster.leader().await;
+    let other = 3 - leader - slow;
+    let (mut first, mut second) = (cluster.client(leader).await, cluster.client(other).await);
+    first.put("stall-apply", "", None).await.unwrap();
+    first.put("primary", "db2", None).await.unwrap();
+    let id = second.status().await.unwrap().header().unwrap().member_id();
+    first.move_leader(id).await.unwrap();
+    let new_term = second.put("x", "", None).await.unwrap().header().unwrap().raft_term();
+    assert!(new_term > old_term);
+
+    let begin = Instant::now();
+    while behind.status().await.unwrap().raft_term() < new_term {
+        assert!(begin.elapsed() < PATIENCE, "it does not hear of term {new_term}");
+        sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(read_locally(&mut behind).await, ("db1".to_owned(), [old_term; 2]));
+    let (value, terms) = read_locally(&mut second).await;
+    assert!(value == "db2" && terms.iter().all(|term| *term >= new_term), "{value} in {terms:?}");
+}
