@@ -7,42 +7,54 @@
 //! | --- | --- |
 //! | `key` | revisions; versions follow from them |
 //! | `lease` | leases; which keys are attached follows from the keys |
-//! | `alarm` | alarms |
+//! | `alarm` | alarms; a restore reports and drops them |
 //! | `auth`, `authUsers`, `authRoles` | meta (auth), users, roles |
 //! | `members`, `members_removed` | members, removed members; not read: a new cluster begins |
 //! | `cluster` | not read, for the same reason |
-//! | `meta` | the floor; the rest is about Raft and not read |
+//! | `meta` | the floor and the term; the rest is about Raft and not read |
 //!
 //! What etcd leaves behind in a data directory is such a file and a log (`wal.rs`) that continues
-//! where the file ends; its entries become commands (`replay.rs`).
+//! where the file ends; its entries become commands (`replay.rs`). An adoption also takes over the
+//! members (`membership.rs`).
 //!
 //! A saved file is complete before it is sent: its size is in the first message, and its first
 //! pages are known last. A restored state is at log entry 1 of term 0, which no log holds, so a
 //! member that joins later is sent the state, not the log.
 
 mod data_dir;
+mod digest;
 mod inspect;
 mod load;
 mod membership;
+mod raft_snapshot;
 mod received;
 mod replay;
 mod save;
+mod settle;
 mod wal;
 
 #[cfg(test)]
 mod tests;
 
-use std::{io, path::PathBuf};
+use std::{
+    fs::Permissions,
+    io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use tempfile::TempDir;
 
 use crate::{mvcc, storage};
 use base::bbolt;
 
 pub use data_dir::{LeftBehind, find};
 pub use inspect::{Status, hash_kv, status};
-pub use load::{Bump, Restored, Source, rehouse, restore};
+pub use load::{Source, restore};
 pub use membership::Membership;
 pub use received::Received;
 pub use save::{save, save_for_any};
+pub use settle::{Bump, Origin, Restored, Settled, rehouse};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -67,6 +79,19 @@ pub enum Error {
     Gap { path: PathBuf, what: String },
     #[error("entry {index} of the log cannot be taken over: {what}")]
     Entry { index: u64, what: String },
+    /// etcd's list of members is not what its Raft goes by.
+    #[error(
+        "member {member:x} {what}; start etcd again, and remove that member with `etcdctl member \
+         remove` first"
+    )]
+    Member { member: u64, what: &'static str },
+}
+
+/// A directory below `parent` for a temporary store. Only its owner can enter it, and it is removed
+/// when dropped.
+pub fn scratch_dir(parent: &Path) -> io::Result<TempDir> {
+    let private = Permissions::from_mode(0o700);
+    tempfile::Builder::new().prefix("orrery-scratch-").permissions(private).tempdir_in(parent)
 }
 
 /// Names of buckets, and of keys in them.

@@ -13,6 +13,9 @@ use crate::types::Identity;
 /// Exists from before the first change until after the last one.
 const MARKER: &str = "restoring";
 
+/// What a new file system has at its root. It belongs to root and to fsck, and is left alone.
+const LOST_AND_FOUND: &str = "lost+found";
+
 /// A data directory that is being filled. Dropped before [`Restoring::finish`], it leaves nothing
 /// behind; interrupted, it leaves a directory that is refused.
 #[derive(Debug)]
@@ -24,11 +27,12 @@ pub struct Restoring {
 }
 
 impl Restoring {
-    /// Makes a directory for a member. It may exist already if it is empty.
+    /// Makes a directory for a member. It may exist already if it is empty, or a new volume.
     pub fn begin(path: &Path, token: &str, identity: Identity) -> Result<Restoring, Error> {
         let at = |error| Error::Io { path: path.to_owned(), error };
         let made = match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
             Ok(true) => false,
+            Ok(false) if Restoring::is_new_volume(path) => false,
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
             Ok(false) | Err(_) => return Err(Error::NotEmpty(path.to_owned())),
         };
@@ -48,7 +52,15 @@ impl Restoring {
             formerly: Vec::new(),
         };
         write(path, &owner).map_err(at)?;
+        // A directory that was there already may be open to others.
+        DirBuilder::new().mode(0o700).create(restoring.state()).map_err(at)?;
         Ok(restoring)
+    }
+
+    /// Whether a directory holds `lost+found` and nothing else.
+    pub fn is_new_volume(path: &Path) -> bool {
+        let is_only = |entries: fs::ReadDir| entries.count() == 1;
+        path.join(LOST_AND_FOUND).is_dir() && fs::read_dir(path).is_ok_and(is_only)
     }
 
     /// Where the state goes.
@@ -93,6 +105,8 @@ pub(super) fn refuse(path: &Path) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use tempfile::TempDir;
 
     use super::*;
@@ -109,7 +123,6 @@ mod tests {
         let folder = TempDir::new().unwrap();
         let path = folder.path().join("a/b");
         let restoring = Restoring::begin(&path, "t", IDENTITY).unwrap();
-        fs::create_dir(restoring.state()).unwrap();
         let error = DataDir::open(&path, TOKEN).unwrap_err().to_string();
         assert!(error.ends_with("was interrupted; remove it and restore again"), "{error}");
         restoring.finish().unwrap();
@@ -123,10 +136,23 @@ mod tests {
         fs::create_dir(&empty).unwrap();
         for path in [&empty, &new] {
             let restoring = Restoring::begin(path, "t", IDENTITY).unwrap();
-            fs::create_dir(restoring.state()).unwrap();
+            fs::write(restoring.state().join("file"), "").unwrap();
         }
         assert!(!new.exists());
         assert!(fs::read_dir(&empty).unwrap().next().is_none());
+    }
+
+    #[test]
+    fn a_new_volume_is_filled_privately_and_keeps_its_lost_and_found() {
+        let volume = TempDir::new().unwrap();
+        let (path, kept) = (volume.path(), volume.path().join("lost+found/#12"));
+        fs::create_dir_all(&kept).unwrap();
+        drop(Restoring::begin(path, "t", IDENTITY).unwrap());
+        let restoring = Restoring::begin(path, "t", IDENTITY).unwrap();
+        assert_eq!(fs::metadata(restoring.state()).unwrap().mode() & 0o777, 0o700);
+        restoring.finish().unwrap();
+        assert!(kept.exists());
+        assert!(matches!(Restoring::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 mod aside;
 mod choice;
 
-use std::{fs, io, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
 
 use anyhow::Context;
 use futures::future::join_all;
@@ -25,7 +25,7 @@ use self::choice::Next;
 use super::identity::Reach;
 use crate::{
     config::Config,
-    exchange::{self, LeftBehind, Membership, Restored, Source},
+    exchange::{self, LeftBehind, Membership, Origin, Restored, Source},
     raft::{
         self,
         peers::{Claim, Stand, fetch_claim, tell_claim},
@@ -51,14 +51,17 @@ pub(super) async fn adopt(
     reach: &Reach,
 ) -> anyhow::Result<Identity> {
     let left = aside::left_behind(config);
-    let read = left.clone();
-    let membership = off_thread(move || read.membership()).await?;
+    let (read, max_learners) = (left.clone(), config.settings.max_learners.cast_unsigned());
+    let membership = off_thread(move || read.membership(max_learners)).await?;
     let (identity, dir) = (membership.identity, data_dir.path());
     let own = Claim { member: identity.member.0, last: membership.last, stand: Stand::Undecided };
     let claim = watch::Sender::new(aside::claim(dir)?.unwrap_or(own));
     aside::put_claim(dir, *claim.borrow())?;
     let (term, index) = membership.last;
     info!(member = %identity.member, cluster = %identity.cluster, term, index, "adopting etcd's data");
+    if membership.has_v2_keys {
+        warn!("etcd has keys of the v2 API, which are not adopted; they stay in etcd's files");
+    }
 
     let told = || *claim.borrow();
     let mut telling = Vec::new();
@@ -97,8 +100,12 @@ async fn choose(
     let Membership { identity, members, .. } = membership;
     let voters: Vec<u64> = members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
     let others = members.iter().filter(|member| member.id != identity.member.0);
-    let urls: Vec<PeerUrl> =
-        others.flat_map(|it| &it.peer_ur_ls).filter_map(|url| url.parse().ok()).collect();
+    // A member that was down for long may know none of today's members but by its flags.
+    let flagged = config.founding.members.iter().filter(|(name, _)| *name != config.name);
+    let flagged = flagged.flat_map(|(_, urls)| urls).map(ToString::to_string);
+    let urls: BTreeSet<String> =
+        others.flat_map(|it| it.peer_ur_ls.clone()).chain(flagged).collect();
+    let urls: Vec<PeerUrl> = urls.iter().filter_map(|url| url.parse().ok()).collect();
     let mut told = Instant::now();
     loop {
         let ask = |url| fetch_claim(&*reach.network, reach.tls.as_ref(), (identity.cluster, url));
@@ -125,7 +132,11 @@ async fn choose(
         }
         if told.elapsed() >= TELLING {
             let is_there = |id| id == own.member || claims.iter().any(|claim| claim.member == id);
-            let missing = members.iter().filter(|it| !is_there(it.id)).map(|it| it.name.as_str());
+            // One that has never started has no name.
+            let missing = members.iter().filter(|it| !is_there(it.id)).map(|it| match &*it.name {
+                "" => it.peer_ur_ls.join(","),
+                name => name.to_owned(),
+            });
             let missing = missing.collect::<Vec<_>>().join(",");
             warn!(missing, "waiting for more members to be started with --adopt-etcd-data");
             told = Instant::now();
@@ -146,9 +157,10 @@ async fn import(
         cluster: membership.identity.cluster,
         membership: raft::founding_membership(voters),
         members,
+        origin: Origin::Adoption { removed: membership.removed.clone() },
     };
     let format = Format::of(config.settings.store_format).unwrap_or(Format::NEWEST);
-    let revision = off_thread(move || {
+    let settled = off_thread(move || {
         // What an interrupted import has left.
         match fs::remove_dir_all(&state) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -157,7 +169,7 @@ async fn import(
         let storage = Storage::open_as(Place::Directory(&state), format)?;
         exchange::restore(Source::DataDir(&left), &storage, None, &restored, &mut |_, _| ())
     });
-    let revision = revision.await.context("--adopt-etcd-data")?.get();
+    let revision = settled.await.context("--adopt-etcd-data")?.revision.get();
     info!(revision, "the data of this member is adopted");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The flags that say which member of which new cluster something is restored as.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::UNIX_EPOCH};
 
 use clap::Args;
 
@@ -8,7 +8,7 @@ use super::identity::founders;
 use crate::{
     cluster::ids,
     config::{ClusterState, Founding, Url},
-    exchange::Restored,
+    exchange::{Origin, Restored},
     raft,
 };
 use base::{
@@ -66,6 +66,8 @@ impl NewMember {
         let cluster = ids::cluster_id(voters());
         let identity = Identity { cluster, member: MemberId(own.id) };
         let membership = raft::founding_membership(voters());
-        Ok((identity, Restored { cluster, members: members.clone(), membership }))
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let origin = Origin::Restore { unix_ms: u64::try_from(now.as_millis()).unwrap_or(0) };
+        Ok((identity, Restored { cluster, members: members.clone(), membership, origin }))
     }
 }

@@ -5,7 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Error, names, wal};
+use super::{Error, load, names, replay, scratch_dir, wal};
+use crate::storage::{Place, Storage};
 use base::bbolt::Database;
 
 /// A data directory of etcd.
@@ -27,6 +28,8 @@ pub fn find(path: &Path) -> Option<LeftBehind> {
 /// A directory that was opened, only for reading.
 pub(super) struct Opened {
     pub(super) database: Database,
+    /// Index of the last entry whose changes the file holds.
+    pub(super) applied: u64,
     /// With the entries that the file lacks: all that the log has, as if this member were elected.
     /// Even the last ones may have been acknowledged, since etcd records later, and without an
     /// fsync, that they are committed.
@@ -34,6 +37,19 @@ pub(super) struct Opened {
 }
 
 impl LeftBehind {
+    /// Finds what an import would refuse, without changing etcd's files. Some logs need a trial
+    /// import, which is made in a temporary directory below `scratch`.
+    pub fn check(&self, scratch: &Path) -> Result<(), Error> {
+        let Opened { database, wal, .. } = self.open()?;
+        load::check(&database)?;
+        if replay::depends_on_state(&wal.entries)? {
+            let trial = scratch_dir(scratch)?;
+            let storage = Storage::open(Place::Directory(trial.path()))?;
+            load::fill(&database, &wal.entries, &storage, &mut |_, _| ())?;
+        }
+        Ok(())
+    }
+
     pub(super) fn open(&self) -> Result<Opened, Error> {
         let database = open(&self.snap.join("db"))?;
         let applied = consistent_index(&database)?;
@@ -43,10 +59,10 @@ impl LeftBehind {
         while let Some((index, path)) = received.pop() {
             let wal = wal::read(&self.wal, index)?;
             if wal.snapshots.contains(&index) && index <= wal.commit {
-                return Ok(Opened { database: open(&path)?, wal });
+                return Ok(Opened { database: open(&path)?, applied: index, wal });
             }
         }
-        Ok(Opened { database, wal: wal::read(&self.wal, applied)? })
+        Ok(Opened { database, applied, wal: wal::read(&self.wal, applied)? })
     }
 
     /// Files of received snapshots that are newer than an entry, the newest last.
@@ -81,12 +97,5 @@ fn open(path: &Path) -> Result<Database, Error> {
 
 /// The last entry whose changes the file holds.
 fn consistent_index(database: &Database) -> Result<u64, Error> {
-    let meta = database.small_bucket(names::META)?;
-    let row = meta.get(names::CONSISTENT_INDEX.as_bytes()).map(Vec::as_slice);
-    let bytes = row.unwrap_or(&[0; 8]).try_into();
-    let bytes = bytes.map_err(|_| Error::Row {
-        bucket: names::META,
-        what: format!("{} is not a number", names::CONSISTENT_INDEX),
-    })?;
-    Ok(u64::from_be_bytes(bytes))
+    load::meta_number(database, names::CONSISTENT_INDEX)
 }

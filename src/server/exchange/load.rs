@@ -2,32 +2,24 @@
 
 use std::{collections::BTreeSet, fs::File, path::Path};
 
-use bytes::Bytes;
 use prost::Message;
 
-use super::{Error, LeftBehind, names, replay};
+use super::{Bump, Error, LeftBehind, Restored, Settled, names, replay, settle::settle};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
     auth,
-    cluster::{Row, table},
     lease::{self, Lease},
     mvcc::{
         Head, Live,
         transfer::{self, Stored, parse_etcd_key},
     },
     state_machine::StateMachine,
-    storage::{
-        Batch, Rows, Storage,
-        tables::{MetaKey, Table},
-    },
+    storage::{Batch, Place, Storage, tables::Table},
 };
 use base::{
     bbolt::Database,
-    proto::{
-        etcddisk,
-        etcdserverpb::{AlarmMember, Member},
-    },
-    types::{ClusterId, LeaseId, LogId, MemberId, Revision, SubRevision},
+    proto::{etcddisk, etcdserverpb::AlarmMember, mvccpb::KeyValue},
+    types::{LeaseId, MemberId, Revision},
 };
 
 /// Bytes of rows that are written in one batch.
@@ -35,20 +27,6 @@ const BATCH_BYTES: usize = 4 << 20;
 
 /// Attached keys that are written in one batch.
 const BATCH_ATTACHMENTS: usize = 10_000;
-
-/// What a store has about its members, what they have agreed on, and whom they are connected to.
-const OF_OLD_CLUSTER: ([Table; 5], [MetaKey; 7]) = (
-    [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Alarms, Table::Connections],
-    [
-        MetaKey::ClusterVersion,
-        MetaKey::Downgrade,
-        MetaKey::Account,
-        MetaKey::Timing,
-        MetaKey::CommandFormat,
-        MetaKey::FormerClusters,
-        MetaKey::Standby,
-    ],
-);
 
 /// Where a state comes from.
 #[derive(Clone, Copy, Debug)]
@@ -59,91 +37,61 @@ pub enum Source<'a> {
     DataDir(&'a LeftBehind),
 }
 
-/// How far to raise the revision, so that clients never see it fall. Everything before it is then
-/// compacted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bump(pub u64);
-
-/// The cluster that a restored state belongs to.
-#[derive(Clone, Debug)]
-pub struct Restored {
-    pub cluster: ClusterId,
-    pub members: Vec<Member>,
-    /// The same members, as the Raft layer writes them.
-    pub membership: Bytes,
-}
-
-/// The position of a restored state. Every member of the new cluster starts there, and none has the
-/// entry, so one that is added later is sent the state.
-const POSITION: LogId = LogId { term: 0, node: 0, index: 1 };
-
-/// Fills an empty store and returns the newest revision. `progress` gets the bytes of the file read
-/// so far, and how many there are.
+/// Fills an empty store. `progress` gets the bytes of the file read so far, and how many there are.
 pub fn restore(
     source: Source<'_>,
     storage: &Storage,
     bump: Option<Bump>,
     restored: &Restored,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Revision, Error> {
-    let (database, entries) = match source {
+) -> Result<Settled, Error> {
+    let (database, entries, term) = match source {
         Source::File(path) => {
             let failed = |error| Error::File { path: path.to_owned(), error };
-            (Database::open(File::open(path).map_err(failed)?)?, Vec::new())
+            let database = Database::open(File::open(path).map_err(failed)?)?;
+            let term = meta_number(&database, names::TERM)?;
+            (database, Vec::new(), term)
         }
         Source::DataDir(left) => {
             let opened = left.open()?;
-            (opened.database, opened.wal.entries)
+            (opened.database, opened.wal.entries, opened.wal.term)
         }
     };
-    let head = load(&database, storage, progress)?;
-    replay::replay(&mut StateMachine::open(storage.clone())?, &entries)?;
+    fill(&database, &entries, storage, progress)?;
     drop(database);
-    let snapshot = storage.snapshot();
-    let revision = if entries.is_empty() { head.revision } else { Head::read(&snapshot)?.revision };
-    settle(storage, snapshot.batch(), (revision, bump), restored)
+    settle(storage, term, bump, restored)
 }
 
-/// Makes a store that another cluster has filled the first state of a new one, and returns its
-/// revision. What clients have stored stays, and so do users and budgets.
-pub fn rehouse(
+/// Loads a file into an empty store, and applies the entries that follow it.
+pub(super) fn fill(
+    database: &Database,
+    entries: &[etcddisk::Entry],
     storage: &Storage,
-    bump: Option<Bump>,
-    restored: &Restored,
-) -> Result<Revision, Error> {
-    let snapshot = storage.snapshot();
-    let mut batch = snapshot.batch();
-    for table in OF_OLD_CLUSTER.0 {
-        let mut rows = snapshot.cursor(table);
-        rows.seek(&[])?;
-        while let Some((key, _)) = rows.row() {
-            batch.delete(table, key);
-            rows.step()?;
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(), Error> {
+    load(database, storage, progress)?;
+    replay::replay(&mut StateMachine::open(storage.clone())?, entries)
+}
+
+/// Reads all that [`fill`] would, and keeps nothing.
+pub(super) fn check(database: &Database) -> Result<(), Error> {
+    floor(database)?;
+    if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {
+        while let Some((key, message)) = rows.next_row()? {
+            let bad = |what: &str| row(names::KEY, format!("{}: {what}", hex(key)));
+            parse_etcd_key(key).ok_or_else(|| bad("no revision"))?;
+            KeyValue::decode(message).map_err(|error| bad(&error.to_string()))?;
         }
     }
-    OF_OLD_CLUSTER.1.iter().for_each(|row| batch.delete(Table::Meta, &row.key()));
-    settle(storage, batch, (Head::read(&snapshot)?.revision, bump), restored)
+    let storage = Storage::open(Place::Memory)?;
+    small_buckets(database, &mut storage.snapshot().batch()).map(drop)
 }
 
-/// Adds the new cluster to a batch, and makes all durable.
-fn settle(
-    storage: &Storage,
-    mut batch: Batch<'_>,
-    (mut revision, bump): (Revision, Option<Bump>),
-    restored: &Restored,
-) -> Result<Revision, Error> {
-    if let Some(bump) = bump {
-        revision = raise(&mut batch, revision, bump)?;
-    }
-    table::put_cluster(&mut batch, restored.cluster);
-    for member in &restored.members {
-        table::put(&mut batch, &Row { member: member.clone(), incarnation: None });
-    }
-    batch.put_applied(POSITION);
-    batch.put_membership(POSITION, &restored.membership);
-    batch.write()?;
-    storage.flush()?;
-    Ok(revision)
+/// A number in the bucket `meta`; 0 if it is not there.
+pub(super) fn meta_number(database: &Database, name: &str) -> Result<u64, Error> {
+    let meta = database.small_bucket(names::META)?;
+    let bytes = meta.get(name.as_bytes()).map_or(&[0; 8][..], Vec::as_slice).try_into();
+    bytes.map(u64::from_be_bytes).map_err(|_| row(names::META, format!("{name} is not a number")))
 }
 
 /// Takes over everything that does not belong to the old cluster.
@@ -151,7 +99,7 @@ fn load(
     database: &Database,
     storage: &Storage,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Head, Error> {
+) -> Result<(), Error> {
     let (floor, is_compacted) = floor(database)?;
     let newest = keys(database, storage, progress)?;
     let revision = newest.into_iter().chain(floor).fold(Revision::EMPTY_STORE, Ord::max);
@@ -159,16 +107,22 @@ fn load(
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
     transfer::put_head(&mut batch, head, is_compacted);
-    let leases = leases(database, &mut batch)?;
-    alarms(database, &mut batch)?;
-    if let Some(state) = auth_state(database)? {
-        state.put(&mut batch);
-    }
-    same_rows(database, &mut batch, names::AUTH_USERS, Table::Users)?;
-    same_rows(database, &mut batch, names::AUTH_ROLES, Table::Roles)?;
+    let leases = small_buckets(database, &mut batch)?;
     batch.write()?;
-    attach(storage, head, &leases)?;
-    Ok(head)
+    attach(storage, head, &leases)
+}
+
+/// Leases, alarms, users and roles. Returns the ids of the leases.
+fn small_buckets(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
+    let leases = leases(database, batch)?;
+    // Also for a restore: they decide which entries of the log are refused.
+    alarms(database, batch)?;
+    if let Some(state) = auth_state(database)? {
+        state.put(batch);
+    }
+    same_rows(database, batch, names::AUTH_USERS, Table::Users)?;
+    same_rows(database, batch, names::AUTH_ROLES, Table::Roles)?;
+    Ok(leases)
 }
 
 /// The compaction floor, and whether etcd had removed everything below it.
@@ -285,19 +239,7 @@ fn same_rows(
     Ok(())
 }
 
-/// Raises the revision as etcd does, with an empty row, so that HashKV matches etcd's.
-fn raise(batch: &mut Batch<'_>, latest: Revision, bump: Bump) -> Result<Revision, Error> {
-    let raised = i64::try_from(bump.0).ok().and_then(|by| latest.get().checked_add(by));
-    let raised = raised.filter(|raised| *raised < i64::MAX).and_then(Revision::from_wire);
-    let raised = raised.ok_or_else(|| row(names::KEY, "the revision is too large".to_owned()))?;
-    let at = SubRevision { main: raised, sub: 0 };
-    transfer::put(batch, Stored { at, tombstone: false, message: &[] })
-        .expect("a message without fields decodes");
-    transfer::put_head(batch, Head { revision: raised, floor: Some(raised) }, false);
-    Ok(raised)
-}
-
-fn row(bucket: &'static str, what: String) -> Error {
+pub(super) fn row(bucket: &'static str, what: String) -> Error {
     Error::Row { bucket, what }
 }
 

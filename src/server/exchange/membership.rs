@@ -1,120 +1,122 @@
 //! Which member of which cluster an etcd was, and how far its log goes.
+//!
+//! Up to 3.5 etcd takes its members from the v2 store in Raft's snapshot and the log after that
+//! (`v2_store.rs`). It writes the bucket `members` too, but a promotion may be missing there, and
+//! members from before a restore may be left. From 3.6 on it takes them from that bucket. The log
+//! also holds the changes that etcd has refused, so each is checked again (`list.rs`).
+
+mod list;
+mod v2_store;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
 
 use prost::Message;
-use serde::Deserialize;
 
-use super::{Error, LeftBehind, names, save::CHOOSY};
+use self::list::{Change, List};
+use super::{
+    Error, LeftBehind, names,
+    raft_snapshot::{self, Start},
+    replay::NORMAL,
+    save::CHOOSY,
+};
 use base::{
+    bbolt::Database,
     proto::{
-        etcddisk::{ConfChange, Entry, Metadata, conf_change::Type},
+        etcddisk::{Metadata, conf_change::Type},
         etcdserverpb::Member,
     },
     types::{ClusterId, Identity, MemberId, Version},
 };
 
-/// Types of entries.
-const NORMAL: i32 = 0;
-const CHANGE: i32 = 1;
+/// The first release that takes its members from the bucket, and allows more than one learner.
+const BY_BUCKET: Version = Version { major: 3, minor: 6 };
 
 /// What a data directory of etcd says of its cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Membership {
     pub identity: Identity,
-    /// Without client URLs: members tell those when they start.
+    /// By id, and without client URLs: members tell those when they start.
     pub members: Vec<Member>,
+    /// Ids of the members that were removed.
+    pub removed: Vec<u64>,
     /// Term and index of the last entry.
     pub last: (u64, u64),
     /// Whether its release refuses snapshots of this one, unless a downgrade is enabled.
     pub needs_downgrade: bool,
-}
-
-#[derive(Deserialize)]
-struct MemberJson {
-    id: u64,
-    /// Null in a promotion.
-    #[serde(rename = "peerURLs", default)]
-    peer_urls: Option<Vec<String>>,
-    #[serde(rename = "isLearner", default)]
-    is_learner: bool,
-    #[serde(default)]
-    name: String,
+    /// Whether clients have written to the v2 store.
+    pub has_v2_keys: bool,
 }
 
 impl LeftBehind {
-    /// Reads the whole log that is needed, so what is damaged in it shows here.
-    pub fn membership(&self) -> Result<Membership, Error> {
+    /// Reads the whole log that is needed, so what is damaged in it shows here. `max_learners` is
+    /// etcd's `--max-learners`.
+    ///
+    /// # Errors
+    /// Also if the member was removed, or it is in doubt which members vote.
+    pub fn membership(&self, max_learners: u64) -> Result<Membership, Error> {
         let opened = self.open()?;
         let gap = |what: &str| Error::Gap { path: self.wal.clone(), what: what.to_owned() };
         let ids = Metadata::decode(opened.wal.metadata).ok().filter(|ids| ids.member_id != 0);
         let ids = ids.ok_or_else(|| gap("does not say whose it is"))?;
-        // Not Raft's own list in the file: after a restore that is still the former cluster's.
-        let mut members = Vec::new();
-        for row in opened.database.small_bucket(names::MEMBERS)?.values() {
-            let unreadable = |what: String| Error::Row { bucket: names::MEMBERS, what };
-            members.push(member(row).map_err(|error| unreadable(error.to_string()))?);
-        }
-        for entry in opened.wal.entries.iter().filter(|entry| entry.r#type != NORMAL) {
-            let what = "it is no change of members that etcd makes".to_owned();
-            change(&mut members, entry).ok_or(Error::Entry { index: entry.index, what })?;
-        }
-        if !members.iter().any(|member| member.id == ids.member_id) {
-            return Err(gap("is of a member that its cluster does not have"));
-        }
-        let identity =
-            Identity { cluster: ClusterId(ids.cluster_id), member: MemberId(ids.member_id) };
         let cluster = opened.database.small_bucket(names::CLUSTER)?;
         let version = cluster.get(names::CLUSTER_VERSION.as_bytes());
         let version = version.and_then(|it| Version::parse(str::from_utf8(it).ok()?));
-        let needs_downgrade = version == Some(CHOOSY);
-        Ok(Membership { identity, members, last: opened.wal.last, needs_downgrade })
-    }
-}
+        let is_old = version.is_some_and(|version| version < BY_BUCKET);
 
-fn member(json: &[u8]) -> serde_json::Result<Member> {
-    let MemberJson { id, peer_urls, is_learner, name } = serde_json::from_slice(json)?;
-    let peer_ur_ls = peer_urls.unwrap_or_default();
-    Ok(Member { id, name, peer_ur_ls, client_ur_ls: Vec::new(), is_learner })
-}
-
-/// Makes a change of members that the file may lack; `None` if it can't be read.
-fn change(members: &mut Vec<Member>, entry: &Entry) -> Option<()> {
-    let change = ConfChange::decode(entry.data.clone()).ok().filter(|_| entry.r#type == CHANGE)?;
-    let named = || member(&change.context).ok();
-    let known = members.iter_mut().find(|member| member.id == change.member_id);
-    match (Type::try_from(change.r#type).ok()?, known) {
-        (Type::Remove, _) => members.retain(|member| member.id != change.member_id),
-        (Type::Add | Type::AddLearner, None) => members.push(named()?),
-        // A promotion.
-        (Type::Add, Some(known)) => known.is_learner = false,
-        (Type::Update, Some(known)) => known.peer_ur_ls = named()?.peer_ur_ls,
-        (Type::AddLearner, Some(_)) | (Type::Update, None) => {}
-    }
-    Some(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn changes_of_members_in_the_log_count() {
-        let mut members = Vec::new();
-        for (kind, member_id, context) in [
-            (Type::Add, 1, r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#),
-            (Type::Add, 2, r#"{"id":2,"peerURLs":["http://b:1"]}"#),
-            (Type::AddLearner, 3, r#"{"id":3,"peerURLs":["http://c:1"],"isLearner":true}"#),
-            (Type::AddLearner, 4, r#"{"id":4,"peerURLs":["http://d:1"],"isLearner":true}"#),
-            (Type::Add, 3, r#"{"id":3,"peerURLs":null,"isPromote":true}"#),
-            (Type::Update, 1, r#"{"id":1,"peerURLs":["http://a:2"]}"#),
-            (Type::Remove, 2, ""),
-        ] {
-            let asked = ConfChange { r#type: kind.into(), member_id, context: context.into() };
-            let data = asked.encode_to_vec().into();
-            change(&mut members, &Entry { r#type: CHANGE, data, ..Entry::default() }).unwrap();
+        let (start, bucket) = (raft_snapshot::start(self)?, bucket(&opened.database)?);
+        let known = bucket.members.keys().chain(&bucket.removed).copied().collect();
+        // Right after a restore the bucket and the version may still be the former cluster's.
+        let (mut list, entries) = if version >= Some(BY_BUCKET) && start.index < opened.applied {
+            (bucket, &opened.wal.entries)
+        } else {
+            let unreadable = |what| gap(&format!("follows a snapshot that cannot be read: {what}"));
+            (v2_store::read(&start.store).map_err(unreadable)?, &start.entries)
+        };
+        let rules =
+            if is_old { list::Rules::Old { known } } else { list::Rules::New { max_learners } };
+        for entry in entries {
+            list.apply(entry, &rules)?;
         }
-        let shown = |it: &Member| format!("{} {} {}", it.name, it.peer_ur_ls[0], it.is_learner);
-        let shown: Vec<String> = members.iter().map(shown).collect();
-        assert_eq!(shown, ["a http://a:2 false", " http://c:1 false", " http://d:1 true"]);
-        assert_eq!(change(&mut members, &Entry { r#type: 2, ..Entry::default() }), None);
+        list.reconcile(&start.voters, &possible_voters(&start)?)?;
+        if !list.members.contains_key(&ids.member_id) {
+            return Err(gap("is of a member that its cluster does not have"));
+        }
+        Ok(Membership {
+            identity: Identity {
+                cluster: ClusterId(ids.cluster_id),
+                member: MemberId(ids.member_id),
+            },
+            members: list.members.into_values().collect(),
+            removed: list.removed.into_iter().collect(),
+            last: opened.wal.last,
+            needs_downgrade: version == Some(CHOOSY),
+            has_v2_keys: list.has_v2_keys,
+        })
     }
+}
+
+/// The members according to the bbolt file.
+fn bucket(database: &Database) -> Result<List, Error> {
+    let mut list = List::default();
+    for row in database.small_bucket(names::MEMBERS)?.values() {
+        let unreadable = |what: String| Error::Row { bucket: names::MEMBERS, what };
+        let member = list::member(row).map_err(|error| unreadable(error.to_string()))?;
+        list.members.insert(member.id, member);
+    }
+    let removed = database.small_bucket(names::MEMBERS_REMOVED)?;
+    list.removed = removed.keys().filter_map(|id| list::id(str::from_utf8(id).ok()?)).collect();
+    Ok(list)
+}
+
+/// Every member that Raft may count: the snapshot's voters, and those that the log proposes.
+fn possible_voters(start: &Start) -> Result<BTreeSet<u64>, Error> {
+    let mut voters: BTreeSet<u64> = start.voters.iter().copied().collect();
+    for entry in start.entries.iter().filter(|entry| entry.r#type != NORMAL) {
+        let change = Change::of(entry)?;
+        voters.extend((change.kind == Type::Add).then_some(change.member.id));
+    }
+    Ok(voters)
 }

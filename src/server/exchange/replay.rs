@@ -1,6 +1,8 @@
 //! Entries of etcd's log as commands.
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use prost::Message;
+use sha2::{Digest, Sha256};
 
 use super::Error;
 use crate::state_machine::{self, Payload, Rejection, StateMachine};
@@ -8,7 +10,10 @@ use base::{
     proto::{
         command::{Command, command::Operation},
         etcddisk::{Entry, InternalRaftRequest, RequestHeader},
-        etcdserverpb::{AlarmRequest, LeaseGrantRequest, alarm_request::AlarmAction},
+        etcdserverpb::{
+            AlarmRequest, LeaseGrantRequest, RequestOp, alarm_request::AlarmAction,
+            request_op::Request,
+        },
     },
     types::LogId,
 };
@@ -20,7 +25,11 @@ const TTL_MIN_SECS: i64 = 2;
 /// Entries that are applied in one batch.
 const ENTRIES_AT_ONCE: usize = 100;
 
-const NORMAL: i32 = 0;
+/// etcd's default `--bcrypt-cost`.
+const BCRYPT_COST: u32 = 10;
+
+/// The type of entries that hold requests.
+pub(super) const NORMAL: i32 = 0;
 
 /// Applies entries of etcd's log. What etcd refused is refused here too, and changes nothing.
 pub(super) fn replay(machine: &mut StateMachine, entries: &[Entry]) -> Result<(), Error> {
@@ -37,16 +46,58 @@ pub(super) fn replay(machine: &mut StateMachine, entries: &[Entry]) -> Result<()
     Ok(())
 }
 
-fn decode(entry: &Entry) -> Result<state_machine::Entry, Error> {
-    let id = LogId { term: entry.term, node: 0, index: entry.index };
-    Ok(state_machine::Entry {
-        id,
-        payload: command(entry)?.map_or(Payload::Blank, Payload::Command),
-    })
+/// Whether only [`replay`] can tell that these entries are accepted: a transaction among them might
+/// change a key twice, depending on its comparisons.
+///
+/// # Errors
+/// An entry can't be read.
+pub(super) fn depends_on_state(entries: &[Entry]) -> Result<bool, Error> {
+    let is_compound = |branch: &[RequestOp]| {
+        branch.len() > 1
+            || branch.iter().any(|it| matches!(it.request, Some(Request::RequestTxn(_))))
+    };
+    let mut depends = false;
+    for entry in entries {
+        if let Some(Operation::Txn(txn)) = command(entry)?.and_then(|it| it.operation) {
+            depends |= is_compound(&txn.success) || is_compound(&txn.failure);
+        }
+    }
+    Ok(depends)
 }
 
-/// `None` for entries that leave no trace in the state. These include changes of membership: a
-/// restored cluster is a new one.
+/// etcd 3.4 has passwords in its log as they were given, and hashes them when it applies them. The
+/// salt follows from the entry, so that members that are restored separately agree.
+fn hash_password(command: &mut Command, entry: &Entry) -> Result<(), Error> {
+    let (password, hashed) = match &mut command.operation {
+        Some(Operation::UserAdd(add)) => (&mut add.password, &mut add.hashed_password),
+        Some(Operation::UserChangePassword(change)) => {
+            (&mut change.password, &mut change.hashed_password)
+        }
+        _ => return Ok(()),
+    };
+    if hashed.is_empty() && !password.is_empty() {
+        // Not from the password, which the salt would give away. A request's id is unique.
+        let request = InternalRaftRequest::decode(entry.data.clone()).unwrap_or_default();
+        let digest = Sha256::digest(request.header.unwrap_or_default().id.to_be_bytes());
+        let salt = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
+        let hash = bcrypt::hash_with_salt(std::mem::take(password), BCRYPT_COST, salt)
+            .map_err(|error| Error::Entry { index: entry.index, what: error.to_string() })?;
+        *hashed = STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
+    }
+    Ok(())
+}
+
+fn decode(entry: &Entry) -> Result<state_machine::Entry, Error> {
+    let id = LogId { term: entry.term, node: 0, index: entry.index };
+    let mut command = command(entry)?;
+    if let Some(command) = &mut command {
+        hash_password(command, entry)?;
+    }
+    Ok(state_machine::Entry { id, payload: command.map_or(Payload::Blank, Payload::Command) })
+}
+
+/// `None` for entries that leave no trace in the state. These include changes of membership,
+/// which `membership.rs` reads.
 fn command(entry: &Entry) -> Result<Option<Command>, Error> {
     if entry.r#type != NORMAL || entry.data.is_empty() {
         return Ok(None);

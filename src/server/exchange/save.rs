@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use super::{Error, names};
 use crate::{
     alarm::Alarms,
-    cluster::{Members, Row, Versions},
+    cluster::{Members, Row, Versions, table},
     lease,
     mvcc::{
         Head,
@@ -171,7 +171,8 @@ fn meta(rows: &Snapshot, members: &Members) -> Result<Small, Error> {
     }
     if let Some(applied) = rows.position()?.applied {
         meta.push((names::CONSISTENT_INDEX.into(), applied.index.to_be_bytes().into()));
-        meta.push((names::TERM.into(), applied.term.to_be_bytes().into()));
+        let term = applied.term.max(table::least_term(rows)?);
+        meta.push((names::TERM.into(), term.to_be_bytes().into()));
     }
     if let Some(floor) = Head::read(rows)?.floor {
         let key = etcd_key(SubRevision { main: floor, sub: 0 }, false);

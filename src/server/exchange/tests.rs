@@ -3,6 +3,7 @@
 mod left_behind;
 
 use std::{
+    collections::BTreeSet,
     fs,
     io::{Cursor, Write},
     path::PathBuf,
@@ -30,7 +31,8 @@ use base::{
         authpb::{Role, User},
         command::{ClusterVersionSet, Command, command::Operation},
         etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, Member, PutRequest,
+            AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, Member,
+            PutRequest,
         },
     },
     types::{ClusterId, LeaseId, LogId, MemberId, Revision},
@@ -91,7 +93,8 @@ fn saved(storage: &Storage) -> Vec<u8> {
 
 fn cluster() -> Restored {
     let member = Member { id: 5, name: "new".into(), ..Member::default() };
-    Restored { cluster: ClusterId(4), members: vec![member], membership: "voters".into() }
+    let origin = Origin::Restore { unix_ms: 0 };
+    Restored { cluster: ClusterId(4), members: vec![member], membership: "voters".into(), origin }
 }
 
 fn database(bytes: &[u8]) -> Database {
@@ -129,14 +132,13 @@ fn rows(snapshot: &Snapshot, table: Table) -> Vec<(Vec<u8>, Vec<u8>)> {
     rows
 }
 
-const CARRIED: [Table; 7] = [
+const CARRIED: [Table; 6] = [
     Table::Revisions,
     Table::Versions,
     Table::Leases,
     Table::LeaseKeys,
     Table::Users,
     Table::Roles,
-    Table::Alarms,
 ];
 
 #[track_caller]
@@ -204,13 +206,13 @@ fn the_restored_state_belongs_to_the_new_cluster() {
     assert_eq!((members.list(), members.removed), (cluster().members, vec![]));
     assert_eq!(members.rows[0].incarnation, None);
     let position = snapshot.position().unwrap();
-    let applied = LogId { term: 0, node: 0, index: 1 };
+    let applied = LogId { term: 0, node: position.applied.unwrap().node, index: 1 };
     assert_eq!(position.applied, Some(applied));
     assert_eq!(position.membership, Some((applied, "voters".into())));
 }
 
 #[test]
-fn users_roles_and_alarms_come_along_as_they_are() {
+fn users_and_roles_come_along_as_they_are() {
     let storage = store(history());
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
@@ -219,8 +221,6 @@ fn users_roles_and_alarms_come_along_as_they_are() {
     batch.put(Table::Users, b"someone", user("someone"));
     let role = Role { name: "root".into(), ..Role::default() };
     batch.put(Table::Roles, b"root", role.encode_to_vec());
-    let no_space = Alarm { kind: Kind::NO_SPACE, member: MemberId(9) };
-    Alarms::default().activate(&mut batch, no_space);
     batch.put(Table::Meta, &MetaKey::Auth.key(), &[1, 0, 0, 0, 0, 0, 0, 0, 12][..]);
     batch.write().unwrap();
     let bytes = saved(&storage);
@@ -230,6 +230,71 @@ fn users_roles_and_alarms_come_along_as_they_are() {
     expect_same(&storage, &again);
     let row = again.snapshot().get(Table::Meta, &MetaKey::Auth.key()).unwrap();
     assert_eq!(row.as_deref(), Some(&[1, 0, 0, 0, 0, 0, 0, 0, 12][..]));
+}
+
+fn settled(bytes: &[u8], origin: Origin) -> (Settled, Snapshot) {
+    let (folder, storage) = (TempDir::new().unwrap(), Storage::open(Place::Memory).unwrap());
+    let (file, cluster) = (file(&folder, bytes), Restored { origin, ..cluster() });
+    let settled = restore(Source::File(&file), &storage, None, &cluster, &mut |_, _| ());
+    (settled.unwrap(), storage.snapshot())
+}
+
+#[test]
+fn a_restore_drops_alarms_and_says_so_and_an_adoption_keeps_them() {
+    let storage = store(history());
+    let snapshot = storage.snapshot();
+    let mut batch = snapshot.batch();
+    let alarms = [Kind::NO_SPACE, Kind::CORRUPT].map(|kind| Alarm { kind, member: MemberId(5) });
+    alarms.iter().for_each(|alarm| Alarms::default().activate(&mut batch, *alarm));
+    batch.write().unwrap();
+    let active = |snapshot| Alarms::read(&snapshot).unwrap().iter().collect::<Vec<_>>();
+
+    let (said, state) = settled(&saved(&storage), Origin::Restore { unix_ms: 0 });
+    assert_eq!((said.dropped, active(state)), (alarms.to_vec(), vec![]));
+    let (said, state) = settled(&saved(&storage), Origin::Adoption { removed: vec![6] });
+    assert!(Members::read(&state).unwrap().is_removed(MemberId(6)));
+    assert_eq!((said.dropped, active(state)), (vec![], alarms.to_vec()));
+    let said = rehouse(&storage, None, &cluster()).unwrap();
+    assert_eq!((said.dropped, active(storage.snapshot())), (alarms.to_vec(), vec![]));
+}
+
+#[test]
+fn the_term_starts_at_that_of_the_source_or_at_the_time_of_a_restore() {
+    let term =
+        |bytes: &[u8], origin| cluster::table::least_term(&settled(bytes, origin).1).unwrap();
+    let bytes = saved(&store(history()));
+    assert_eq!(term(&bytes, Origin::Adoption { removed: vec![] }), 3);
+    assert_eq!(term(&bytes, Origin::Restore { unix_ms: 2 }), 3);
+    assert_eq!(term(&bytes, Origin::Restore { unix_ms: 900 }), 900);
+    // Also if the restored cluster is saved before its first election.
+    let again = saved(&from_bytes(&bytes, None).unwrap());
+    assert_eq!(term(&again, Origin::Restore { unix_ms: 2 }), 3);
+}
+
+#[test]
+fn only_members_with_the_same_data_have_the_same_position() {
+    let position = |storage: &Storage| storage.snapshot().position().unwrap().applied.unwrap();
+    let of = |last: Vec<Operation>, bump| {
+        position(&from_bytes(&saved(&store(history().into_iter().chain(last))), bump).unwrap())
+    };
+    let role = Operation::RoleAdd(AuthRoleAddRequest { name: "role".into() });
+    let different = [
+        of(vec![], None),
+        of(vec![], Some(Bump(1))),
+        of(vec![], Some(Bump(2))),
+        of(vec![put("e", "1", 0)], None),
+        of(vec![put("e", "2", 0)], None),
+        of(vec![grant(8, 100)], None),
+        of(vec![role], None),
+        of(vec![compact(5)], None),
+    ];
+    assert_eq!(BTreeSet::from(different).len(), different.len());
+    let later = settled(&saved(&store(history())), Origin::Restore { unix_ms: 900 }).1;
+    assert_eq!(later.position().unwrap().applied, Some(different[0]));
+    // The rows below the floor are still there.
+    let compacting = store(history().into_iter().chain([compact(5)]));
+    rehouse(&compacting, None, &cluster()).unwrap();
+    assert_eq!(position(&compacting), different[7]);
 }
 
 #[test]

@@ -28,6 +28,8 @@ pub(super) struct Wal {
     pub(super) entries: Vec<Entry>,
     /// The last entry known to be committed.
     pub(super) commit: u64,
+    /// The highest term that the member has seen.
+    pub(super) term: u64,
     /// Indexes of the snapshots that the log mentions.
     pub(super) snapshots: Vec<u64>,
     /// Term and index of the last entry, which may be in a snapshot.
@@ -49,13 +51,15 @@ mod kind {
 pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
     let files = files(dir)?;
     let gap = |what: String| Error::Gap { path: dir.to_owned(), what };
-    // The last file that begins early enough; all before it can be skipped.
-    let first = files.iter().rposition(|file| file.index <= after.saturating_add(1));
-    let Some(first) = first else {
+    // Files before the one with entry `after` can be skipped. That one is read even if the entry is
+    // its last, since the next may be empty, and then says nothing of where the log ends.
+    let begins_by = |index: u64| files.iter().rposition(|file| file.index <= index);
+    let Some(first) = begins_by(after).or_else(|| begins_by(after.saturating_add(1))) else {
         return Err(gap(format!("does not reach back to entry {}", after.saturating_add(1))));
     };
     let files = &files[first..];
-    if let Some(pair) = files.windows(2).find(|pair| pair[0].number + 1 != pair[1].number) {
+    let has_gap = |pair: &&[LogFile]| pair[0].number.checked_add(1) != Some(pair[1].number);
+    if let Some(pair) = files.windows(2).find(has_gap) {
         return Err(gap(format!("lacks what comes before {}", pair[1].path.display())));
     }
     let mut wal = Wal::default();
@@ -68,6 +72,7 @@ pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
         }
         checksum = records.checksum;
     }
+    wal.term = wal.term.max(wal.last.0);
     let last = after.saturating_add(wal.entries.len() as u64);
     if wal.commit > last {
         return Err(gap(format!("ends at entry {last}, and {} is committed", wal.commit)));
@@ -89,6 +94,8 @@ impl Wal {
                 let entry = Entry::decode(record.data).map_err(bad)?;
                 self.last = (entry.term, entry.index);
                 let Some(place) = entry.index.checked_sub(after.saturating_add(1)) else {
+                    // It replaces all later entries, which an earlier leader has left.
+                    self.entries.clear();
                     return Ok(());
                 };
                 let place = usize::try_from(place).unwrap_or(usize::MAX);
@@ -100,13 +107,20 @@ impl Wal {
                 self.entries.truncate(place);
                 self.entries.push(entry);
             }
-            kind::STATE => self.commit = HardState::decode(record.data).map_err(bad)?.commit,
+            kind::STATE => {
+                let state = HardState::decode(record.data).map_err(bad)?;
+                (self.commit, self.term) = (state.commit, self.term.max(state.term));
+            }
             kind::SNAPSHOT => {
                 let Snapshot { term, index } = Snapshot::decode(record.data).map_err(bad)?;
                 self.snapshots.push(index);
                 // One that was received and never installed counts for nothing.
                 if index <= after {
                     self.last = self.last.max((term, index));
+                    // Entries of an earlier term can't follow it: it has replaced the log.
+                    if self.entries.first().is_some_and(|entry| entry.term < term) {
+                        self.entries.clear();
+                    }
                 }
             }
             kind::METADATA => self.metadata = record.data,

@@ -57,7 +57,9 @@ pub(in crate::cli) fn set_aside(config: &Config) -> anyhow::Result<()> {
             bail!("{}: it holds data of both Orrery and etcd; move one away", about());
         }
         let wal = outer_wal_dir(config).unwrap_or(found.wal);
-        LeftBehind { wal, ..found }.membership().with_context(about)?;
+        let left = LeftBehind { wal, ..found };
+        left.membership(config.settings.max_learners.cast_unsigned()).with_context(about)?;
+        left.check(dir).with_context(about)?;
         fs::rename(dir.join(MEMBER), dir.join(ASIDE)).with_context(about)?;
     }
     if dir.join(ASIDE).is_dir() && !dir.join(MEMBER).exists() {
@@ -114,7 +116,8 @@ fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
 }
 
 /// A line for a shell that makes a data directory of etcd for this member, with all that has been
-/// written since. It goes beside this one, and is then to be given to etcd.
+/// written since. It goes beside this one, and is then to be given to etcd. etcd's term starts
+/// anew there, so a token of its own gives the cluster another id.
 pub(super) fn way_back(config: &Config, membership: &Membership) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
@@ -134,11 +137,13 @@ pub(super) fn way_back(config: &Config, membership: &Membership) -> String {
     };
     format!(
         "{downgrade}{etcdctl} snapshot save {file} && etcdutl snapshot restore {file} \
-         --data-dir={} --name={} --initial-cluster={} --initial-advertise-peer-urls={}",
+         --data-dir={} --name={} --initial-cluster={} --initial-advertise-peer-urls={} \
+         --initial-cluster-token=after-{}",
         beside("-etcd"),
         quoted(&own.name),
         quoted(&urls.collect::<Vec<_>>().join(",")),
         quoted(&own.peer_ur_ls.join(",")),
+        membership.identity.cluster,
         file = beside(".db"),
     )
 }

@@ -29,7 +29,9 @@ pub(super) fn next(own: Claim, others: &[Claim], voters: &[u64]) -> Next {
     let there: Vec<&Claim> = voters.iter().filter_map(of).collect();
     let majority = voters.len() / 2 + 1;
     let furthest = there.iter().map(|claim| (claim.last, claim.member)).max();
-    let may_decide = own.stand == Stand::Undecided && voters.contains(&own.member);
+    // A learner decides, too, if it is behind: it may lack the entry that has promoted it.
+    let is_behind = furthest.is_some_and(|(last, _)| last > own.last);
+    let may_decide = own.stand == Stand::Undecided && (voters.contains(&own.member) || is_behind);
     let Some((_, furthest)) = furthest.filter(|_| may_decide && there.len() >= majority) else {
         return Next::Wait;
     };
@@ -94,5 +96,16 @@ mod tests {
         assert_eq!(next(own, &[claim(2, (2, 10))], &[1, 2, 3]), Next::BeFor(2));
         assert_eq!(next(own, &[claim(4, (2, 10))], &[1, 2, 3]), Next::Wait);
         assert_eq!(next(claim(4, (2, 10)), &[own], &[3]), Next::Wait);
+    }
+
+    #[test]
+    fn a_member_that_has_not_heard_of_its_promotion_is_counted() {
+        let ahead = Claim { member: 1, last: (2, 11), stand: Stand::Undecided };
+        let promoted = Claim { member: 2, last: (2, 10), stand: Stand::Undecided };
+        assert_eq!(next(promoted, &[ahead], &[1]), Next::BeFor(1));
+        assert_eq!(
+            next(ahead, &[Claim { stand: Stand::For(1), ..promoted }], &[1, 2]),
+            Next::Import
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! A cluster as it was: from its own history while that reaches back, and otherwise from its
 //! backup.
 
+use std::{fs::Permissions, os::unix::fs::PermissionsExt};
+
 use bytes::Bytes;
 use tempfile::TempDir;
 use tonic::{Code, service::interceptor::InterceptedService, transport::Channel};
@@ -120,7 +122,11 @@ impl Cluster {
             .missing
             .iter()
             .for_each(|missing| eprintln!("Missing in the backup: {missing}."));
-        let dir = tempfile::Builder::new().prefix("orrery-past-").tempdir().map_err(failed)?;
+        let dir = tempfile::Builder::new()
+            .prefix("orrery-past-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()
+            .map_err(failed)?;
         let storage = Storage::open(Place::Directory(dir.path())).map_err(failed)?;
         let restoration = restore(&plan, &storage).await?;
         let view = mvcc::View::new(storage.snapshot()).map_err(failed)?;

@@ -150,8 +150,9 @@ impl Arguments {
             ));
         }
         let bump = (self.bump_revision > 0).then_some(Bump(self.bump_revision));
-        let revision = exchange::rehouse(&storage, bump, restored).map_err(failed)?;
-        Ok((storage, revision))
+        let settled = exchange::rehouse(&storage, bump, restored).map_err(failed)?;
+        settled.warnings().for_each(|warning| eprintln!("Warning: {warning}."));
+        Ok((storage, settled.revision))
     }
 
     async fn write_snapshot(
@@ -165,7 +166,7 @@ impl Arguments {
             return Err(unwritten(io::ErrorKind::AlreadyExists.into()));
         }
         let beside = std::path::absolute(file).map_err(unwritten)?.with_file_name("");
-        let scratch = tempfile::tempdir_in(&beside).map_err(unwritten)?;
+        let scratch = exchange::scratch_dir(&beside).map_err(unwritten)?;
         let (storage, revision) = self.fill(plan, restored, scratch.path()).await?;
         let part = tempfile::NamedTempFile::new_in(&beside).map_err(unwritten)?;
         exchange::save_for_any(&storage.snapshot(), part.as_file(), part.as_file())

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use super::mistaken;
 use crate::{
     cli::{new_member::NewMember, progress::Progress},
-    exchange::{self, Bump, LeftBehind, Restored, Source},
+    exchange::{self, Bump, LeftBehind, Restored, Settled, Source},
     storage::{Place, Storage},
 };
 use base::{
@@ -80,7 +80,8 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     }
     let (identity, restored) = arguments.member.cluster()?;
     let data_dir = arguments.member.data_dir();
-    if !arguments.wal_dir.is_empty() && Path::new(&arguments.wal_dir).exists() {
+    let wal_dir = Path::new(&arguments.wal_dir);
+    if wal_dir.exists() && !Restoring::is_new_volume(wal_dir) {
         return Err(failed(format!("wal-dir {:?} exists", arguments.wal_dir)));
     }
     let left = left_behind(file, arguments.source_wal_dir.clone());
@@ -99,8 +100,9 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
         }
     };
     let bump = arguments.mark_compacted.then_some(Bump(arguments.bump_revision));
-    fill(source, &restoring, bump, &restored).map_err(failed)?;
+    let settled = fill(source, &restoring, bump, &restored).map_err(failed)?;
     restoring.finish().map_err(failed)?;
+    settled.warnings().for_each(|warning| eprintln!("{}\twarn\t{warning}", telemetry::now()));
     say("restored snapshot", file, &data_dir);
     Ok(String::new())
 }
@@ -115,11 +117,10 @@ fn fill(
     restoring: &Restoring,
     bump: Option<Bump>,
     restored: &Restored,
-) -> Result<(), exchange::Error> {
+) -> Result<Settled, exchange::Error> {
     let storage = Storage::open(Place::Directory(&restoring.state()))?;
     let mut progress = Progress::new("restoring");
-    exchange::restore(source, &storage, bump, restored, &mut |done, of| progress.at(done, of))?;
-    Ok(())
+    exchange::restore(source, &storage, bump, restored, &mut |done, of| progress.at(done, of))
 }
 
 /// Compares the file with the digest at its end.

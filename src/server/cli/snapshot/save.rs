@@ -79,8 +79,9 @@ async fn write(
     channel: Channel,
     part: &Path,
 ) -> Result<(String, u64), Failure> {
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(part);
+    // One that is there already may be readable by others. If it stays, opening says why.
+    let _ = fs::remove_file(part);
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
     let mut file = file.map_err(|error| {
         interrupted(format!("could not open {} ({})", part.display(), base::tool::plain(&error)))
     })?;

@@ -20,7 +20,7 @@ use base::proto::{
     etcddisk,
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        CompactionRequest, PutRequest, RangeRequest,
+        CompactionRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
 
@@ -264,6 +264,63 @@ fn a_received_snapshot_takes_the_files_place() {
     left.put(11, "new");
     left.commit(11);
     assert_eq!(keys(&left.restored().unwrap()), "b c d new received");
+}
+
+#[test]
+fn entries_that_a_later_leader_has_replaced_stay_gone() {
+    let mut replaced = left();
+    replaced.put(10, "never committed");
+    replaced.put(9, "in the file");
+    assert_eq!(keys(&replaced.restored().unwrap()), "b c d");
+
+    let mut by_snapshot = left();
+    by_snapshot.put(10, "never committed");
+    by_snapshot.record(5, etcddisk::Snapshot { index: 9, term: 4 }.encode_to_vec());
+    assert_eq!(keys(&by_snapshot.restored().unwrap()), "b c d");
+}
+
+#[test]
+fn the_end_and_the_term_of_a_log_are_found_although_its_last_file_has_no_entry() {
+    let mut left = left();
+    left.write("0000000000000000-0000000000000000.wal");
+    left.log.clear();
+    left.record(4, Vec::new());
+    left.record(3, etcddisk::HardState { term: 8, vote: 0, commit: 9 }.encode_to_vec());
+    let wal = left.write("0000000000000001-000000000000000a.wal").open().unwrap().wal;
+    assert_eq!((wal.last, wal.term), ((3, 9), 8));
+}
+
+#[test]
+fn passwords_in_the_log_of_etcd_3_4_are_hashed() {
+    let mut left = left();
+    let add =
+        AuthUserAddRequest { name: "u".into(), password: "secret".into(), ..Default::default() };
+    left.entry(
+        10,
+        etcddisk::InternalRaftRequest { auth_user_add: Some(add), ..Default::default() },
+    );
+    let user = auth::table::user(&left.restored().unwrap().snapshot(), "u").unwrap().unwrap();
+    assert!(bcrypt::verify("secret", str::from_utf8(&user.password).unwrap()).unwrap());
+}
+
+#[test]
+fn what_an_import_would_refuse_is_found_beforehand() {
+    let (mut left, scratch) = (left(), TempDir::new().unwrap());
+    let mut check = |index, keys: [&'static str; 2]| {
+        let put = |key: &'static str| RequestOp {
+            request: Some(Request::RequestPut(PutRequest {
+                key: key.into(),
+                ..Default::default()
+            })),
+        };
+        let txn = Some(TxnRequest { success: keys.map(put).to_vec(), ..Default::default() });
+        left.entry(index, etcddisk::InternalRaftRequest { txn, ..Default::default() });
+        left.write("0000000000000000-0000000000000000.wal").check(scratch.path())
+    };
+    check(10, ["a", "b"]).unwrap();
+    let error = check(11, ["a", "a"]).unwrap_err().to_string();
+    assert!(error.ends_with("a key is put twice"), "{error}");
+    assert!(fs::read_dir(scratch.path()).unwrap().next().is_none());
 }
 
 #[test]

@@ -145,7 +145,7 @@ impl Shipper<'_> {
         if free < needed {
             return Err(lacking(&format!("{needed} bytes are needed, and {free} are free")));
         }
-        tempfile::tempdir_in(dir).map_err(|error| lacking(&error))
+        crate::exchange::scratch_dir(&dir).map_err(|error| lacking(&error))
     }
 }
 

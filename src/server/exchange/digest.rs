@@ -1,0 +1,50 @@
+//! A number that tells restored states apart.
+
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::Error;
+use crate::{
+    auth, lease,
+    mvcc::{
+        Head,
+        transfer::{Kept, etcd_key},
+    },
+    storage::Snapshot,
+};
+use base::types::Revision;
+
+/// Never 0, and the same for all copies of one state that go on at `revision`. It leaves out what
+/// members of one etcd differ in: how far they have compacted, the time that their leases have
+/// left, and the salts of passwords. A new password shows in the auth revision.
+///
+/// Members that different releases have restored compare these, so the algorithm never changes.
+pub(super) fn digest(snapshot: &Snapshot, revision: Revision) -> Result<u64, Error> {
+    let mut digest = Sha256::new();
+    let mut add = |kind: u8, bytes: &[u8]| {
+        digest.update([kind]);
+        digest.update((bytes.len() as u64).to_be_bytes());
+        digest.update(bytes);
+    };
+    let floor = Head::read(snapshot)?.floor.map_or(0, Revision::get);
+    add(b'h', &[revision.get(), floor].map(i64::to_be_bytes).concat());
+    let mut kept = Kept::of(snapshot)?;
+    while let Some(stored) = kept.step()? {
+        add(b'k', &etcd_key(stored.at, stored.tombstone));
+        add(b'v', stored.message);
+    }
+    for lease in lease::table::all(snapshot)? {
+        add(b'l', &[lease.id.get(), lease.ttl_secs].map(i64::to_be_bytes).concat());
+    }
+    let state = auth::table::State::read(snapshot)?;
+    add(b'a', &[u64::from(state.enabled), state.revision].map(u64::to_be_bytes).concat());
+    for mut user in auth::table::users(snapshot)? {
+        user.password.clear();
+        add(b'u', &user.encode_to_vec());
+    }
+    for role in auth::table::roles(snapshot)? {
+        add(b'r', &role.encode_to_vec());
+    }
+    let first = *digest.finalize().first_chunk().expect("a SHA-256 digest has 32 bytes");
+    Ok(u64::from_be_bytes(first).max(1))
+}

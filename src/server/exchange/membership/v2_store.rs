@@ -1,0 +1,73 @@
+//! The members in etcd's v2 store, which is a tree in JSON.
+//!
+//! | path | holds |
+//! | --- | --- |
+//! | `/0/members/<id>/raftAttributes` | peer URLs, and whether it is a learner |
+//! | `/0/members/<id>/attributes` | name and client URLs |
+//! | `/0/removed_members/<id>` | nothing |
+//! | `/1` | the keys of clients |
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::list::{self, List};
+use base::proto::etcdserverpb::Member;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Store {
+    root: Node,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Node {
+    #[serde(default)]
+    value: String,
+    /// Null unless it is a directory.
+    children: Option<BTreeMap<String, Node>>,
+}
+
+impl Node {
+    fn child(&self, name: &str) -> Option<&Node> {
+        self.children.as_ref()?.get(name)
+    }
+
+    /// What is in the directory at this path.
+    fn list(&self, path: &[&str]) -> impl Iterator<Item = (&String, &Node)> {
+        let directory = path.iter().try_fold(self, |node, name| node.child(name));
+        directory.and_then(|node| node.children.as_ref()).into_iter().flatten()
+    }
+}
+
+/// No bytes are an empty store. The error says what is wrong.
+pub(super) fn read(json: &[u8]) -> Result<List, String> {
+    let mut list = List::default();
+    if json.is_empty() {
+        return Ok(list);
+    }
+    let Store { root } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+    let id = |hex: &str| list::id(hex).ok_or_else(|| format!("{hex:?} is no member id"));
+    for (hex, node) in root.list(&["0", "members"]) {
+        let part = |name| list::member(node.child(name)?.value.as_bytes()).ok();
+        let raft = part("raftAttributes").ok_or_else(|| format!("member {hex} has no URLs"))?;
+        let (id, name) = (id(hex)?, part("attributes").unwrap_or_default().name);
+        list.members.insert(id, Member { id, name, ..raft });
+    }
+    for (hex, _) in root.list(&["0", "removed_members"]) {
+        list.removed.insert(id(hex)?);
+    }
+    list.has_v2_keys = root.list(&["1"]).next().is_some();
+    Ok(list)
+}
+
+/// The member whose name is at this path.
+pub(super) fn attributes_of(path: &str) -> Option<u64> {
+    list::id(path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?)
+}
+
+/// Whether a path is that of a client's key.
+pub(super) fn is_of_clients(path: &str) -> bool {
+    path.starts_with("/1/")
+}
