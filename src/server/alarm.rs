@@ -1,7 +1,7 @@
 //! Alarms: what is wrong with which member, known to all members.
 //!
-//! An alarm stays until it is deactivated, even if its member has been removed, as in etcd. While
-//! one is active the state machine refuses some commands.
+//! An alarm stays until it is deactivated; the leader does that for a member that was removed.
+//! While one is active the state machine refuses some commands.
 
 mod table;
 

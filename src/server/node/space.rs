@@ -6,6 +6,8 @@
 
 pub mod cost;
 mod disk;
+mod reclaim;
+mod removed;
 
 use std::{
     path::PathBuf,
@@ -16,7 +18,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::Instant,
+};
 use tracing::{info, warn};
 
 use self::disk::{Disk, Room};
@@ -40,7 +45,7 @@ use base::{
         command::command::Operation,
         etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
     },
-    types::Identity,
+    types::{Identity, Revision},
 };
 
 /// How long a size counts as current: etcd's grows in batches this far apart.
@@ -68,8 +73,13 @@ struct Shared {
     places: Vec<PathBuf>,
     estimate: Mutex<Estimate>,
     disk_is_low: AtomicBool,
-    /// This member's alarm is on its way into the log.
-    raising: AtomicBool,
+    /// One permit, held while this member's alarm is on its way into the log. A call that is
+    /// cancelled meanwhile returns it.
+    raising: Semaphore,
+    /// One permit, held while the space of compacted revisions is reclaimed for the quota.
+    reclaiming: Semaphore,
+    /// The compaction floor below which that was last done.
+    reclaimed: Mutex<Option<Revision>>,
     defragmentations: AtomicI64,
     defragmented: Mutex<Option<Told>>,
 }
@@ -105,7 +115,9 @@ impl Space {
             places,
             estimate: Mutex::new(estimate),
             disk_is_low: AtomicBool::new(false),
-            raising: AtomicBool::new(false),
+            raising: Semaphore::new(1),
+            reclaiming: Semaphore::new(1),
+            reclaimed: Mutex::new(None),
             defragmentations: AtomicI64::new(0),
             defragmented: Mutex::new(None),
         }))
@@ -118,6 +130,9 @@ impl Space {
     /// There is no space: [`Rejection::NoSpace`], as applying the request would answer.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
         if cost == 0 || self.has_room(cost) {
+            return Ok(());
+        }
+        if self.reclaim_compacted().await && self.has_room(cost) {
             return Ok(());
         }
         self.raise().await;
@@ -159,7 +174,7 @@ impl Space {
             "current-db-size-in-use-bytes" = before.in_use,
             "defragmenting"
         );
-        self.check_room_to_defragment()?;
+        self.check_room_to_defragment().await?;
         let started = Instant::now();
         self.0.defragmentations.fetch_add(1, Ordering::Relaxed);
         let storage = self.0.storage.clone();
@@ -228,7 +243,14 @@ impl Space {
             let now = self.0.storage.sizes();
             let is_full = self.quota().is_some_and(|quota| now.on_disk >= quota);
             // A store that has not grown since the alarm was disarmed is left alone, as in etcd.
-            let has_grown = is_full && now.on_disk > before.on_disk;
+            let mut has_grown = is_full && now.on_disk > before.on_disk;
+            if has_grown && self.reclaim_compacted().await {
+                has_grown = !self.has_room(0);
+            }
+            if self.0.disk_is_low.load(Ordering::Relaxed) {
+                self.cut_log(&raft).await;
+            }
+            self.disarm_removed(&raft).await;
             if has_grown || self.0.disk_is_low.load(Ordering::Relaxed) {
                 self.raise().await;
             } else if self.0.settings.auto_disarm_nospace {
@@ -263,19 +285,19 @@ impl Space {
 
     /// Raises this member's alarm, unless it is active or being raised.
     async fn raise(&self) {
-        if self.is_alarmed() || self.0.raising.swap(true, Ordering::Relaxed) {
+        if self.is_alarmed() {
             return;
         }
+        let Ok(_raising) = self.0.raising.try_acquire() else { return };
         let sizes = self.0.storage.sizes();
         warn!(
             "quota-size-bytes" = self.0.settings.quota_backend_bytes,
             "current-db-size-bytes" = sizes.on_disk,
             "message exceeded backend quota; raising alarm"
         );
-        if let Err(error) = self.propose(AlarmAction::Activate).await {
+        if let Err(error) = self.propose(AlarmAction::Activate, self.alarm()).await {
             warn!(%error, "could not raise the alarm; the next request that needs space tries again");
         }
-        self.0.raising.store(false, Ordering::Relaxed);
     }
 
     /// Deactivates this member's alarm if there is space, and makes space if there could be.
@@ -294,14 +316,14 @@ impl Space {
                 return;
             }
         }
-        match self.propose(AlarmAction::Deactivate).await {
+        match self.propose(AlarmAction::Deactivate, self.alarm()).await {
             Ok(()) => info!("there is space again; deactivated this member's NOSPACE alarm"),
             Err(error) => warn!(%error, "could not deactivate this member's NOSPACE alarm"),
         }
     }
 
-    async fn propose(&self, action: AlarmAction) -> Result<(), Error> {
-        let alarm = self.alarm().to_wire();
+    async fn propose(&self, action: AlarmAction, alarm: Alarm) -> Result<(), Error> {
+        let alarm = alarm.to_wire();
         let (action, member_id) = (action as i32, alarm.member_id);
         let request = AlarmRequest { action, member_id, alarm: alarm.alarm };
         self.0.proposer.command(Operation::Alarm(request)).await.map(drop)
@@ -340,18 +362,6 @@ impl Space {
 
     fn estimate(&self) -> MutexGuard<'_, Estimate> {
         self.0.estimate.lock().expect(UNPOISONED)
-    }
-
-    fn check_room_to_defragment(&self) -> Result<(), Error> {
-        let Some(dir) = self.0.places.first() else { return Ok(()) };
-        let needed = self.0.storage.file_bytes();
-        match disk::free_bytes(dir) {
-            Ok(free) if free < needed => {
-                warn!(free, needed, "the disk has no room to rewrite the files");
-                Err(Error::NoRoomToDefragment)
-            }
-            Ok(_) | Err(_) => Ok(()),
-        }
     }
 }
 

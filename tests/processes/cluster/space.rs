@@ -145,6 +145,40 @@ async fn a_member_is_served_while_it_defragments() {
     }
 }
 
+#[tokio::test]
+async fn compacted_revisions_do_not_reach_the_quota() {
+    let mut setup = Setup::new(1);
+    setup.flags.push("--quota-backend-bytes=1000000".to_owned());
+    let cluster = setup.start().await;
+    let mut client = cluster.client(0).await;
+    for _ in 0..10 {
+        for key in 0..4 {
+            client.put(format!("key{key}"), vec![key; 50_000], None).await.unwrap();
+        }
+        compact(&mut client).await;
+    }
+    assert_eq!(alarms(&mut client).await, []);
+}
+
+#[tokio::test]
+async fn the_alarms_of_a_removed_member_are_deactivated() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0).await;
+    let own = client.status().await.unwrap().header().unwrap().member_id();
+    let learner = etcd_client::MemberAddOptions::new().with_is_learner();
+    let added = client.member_add([cluster.endpoint(0)], Some(learner)).await.unwrap();
+    let other = added.member().unwrap().id();
+    let (full, corrupt) = (AlarmType::Nospace, AlarmType::Corrupt);
+    for (member, kind) in [(own, full), (other, full), (other, corrupt)] {
+        let mut of = etcd_client::AlarmOptions::new();
+        of.with_member(member);
+        client.alarm(AlarmAction::Activate, kind, Some(of)).await.unwrap();
+    }
+    client.member_remove(other).await.unwrap();
+    until_alarms(&mut client, 1).await;
+    assert_eq!(alarms(&mut client).await, [(own, full)]);
+}
+
 /// Writes to a file until the disk has nothing left.
 fn fill_disk(path: &Path) {
     let mut file = File::create(path).unwrap();
