@@ -4,6 +4,7 @@
 //! asked them, too; without it the one that `make peers` builds is taken.
 //! `ORRERY_GATEWAY_RECORD=1` writes etcd's answers into the file.
 
+mod authority;
 mod pages;
 mod samples;
 mod secure;

@@ -1,392 +1,306 @@
-//! Corrects HTTP/2 requests whose authority is `http://host:port`.
+//! Removes an `:authority` that is not a valid `host:port` from HTTP/2 requests.
 //!
-//! etcdctl 3.4 and other clients of its time send this as `:authority` if an endpoint was given
-//! with its scheme. An authority has no scheme, so our HTTP/2 library resets the stream; Go's
-//! accepts it. The scheme is therefore removed on the way in, before the library sees it.
+//! gRPC libraries put their target there in any form: `http://host:2379` (etcd's Go client 3.4),
+//! `#initially=[…]` (3.5.0), `a:1,b:2` or `run%2Fetcd.sock` (gRPC's C core). Go's server accepts
+//! all of these; the `h2` crate resets the stream, and has no option not to. It does accept a
+//! request without an authority, and gRPC calls need none, so an invalid one is removed before
+//! `h2` reads it. A valid one is kept for `--host-whitelist`, which refuses a page without a host.
 //!
-//! Headers are compressed (RFC 7541): the value is a string, mostly Huffman-coded, and becomes an
-//! entry of a table that both sides keep and to which later requests refer. A shorter value leaves
-//! all positions in that table as they are: entries are counted from the newest one, and the
-//! reader's table drops none that the writer still has.
+//! Every request is inspected, because a proxy may send those of many clients on one connection.
+//! Bytes are inspected in the reader's own buffer, and copied only if a header block has to be
+//! rewritten or has not arrived completely.
+
+mod hpack;
+mod huffman;
 
 use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::ReadBuf;
+
+use self::hpack::Table;
 
 /// The beginning of an HTTP/2 connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const FRAME_HEADER_BYTES: usize = 9;
-/// Larger frames are refused by the HTTP/2 library.
+/// The largest payload that every HTTP/2 endpoint accepts.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 
-/// A frame type, and its flags.
+/// Bytes of the frames of one header block, which is buffered until it is complete. Above what the
+/// server's limit on headers lets through, so that limit decides about every real request.
+const BLOCK_BYTES_MAX: usize = 2 << 20;
+
+/// Frame types.
 const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+
+/// Frame flags.
+const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// The index of `:authority` in the static table.
-const AUTHORITY: usize = 1;
+/// Bytes that [`PRIORITY`] puts before the header block.
+const PRIORITY_BYTES: usize = 5;
 
-/// This bit in a string's length marks Huffman code.
-const HUFFMAN: u8 = 0x80;
-
-/// The schemes to remove: as text, and as the bits that a Huffman-coded value begins with.
-const SCHEMES: [(&[u8], u64, usize); 2] =
-    [(b"http://", 0x9d29_aee3_0c00_0000, 41), (b"https://", 0x9d29_ad17_1860_0000, 46)];
-
-/// The bytes of a connection as they arrive, with the requests corrected.
-///
-/// All requests of a connection are for the same authority: if the first one is correct, the rest
-/// is not checked.
+/// Filters the bytes that a client sends. The output does not depend on how the input is split.
 #[derive(Default)]
 pub(super) struct Requests {
-    received: BytesMut,
-    /// Bytes that may be read.
-    ready: BytesMut,
-    at: At,
-    /// Whether a request had to be corrected.
-    corrects: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum At {
-    #[default]
-    Preface,
-    Frame,
-    /// In a frame that is not changed, with this many bytes still to come.
-    Payload(usize),
-    /// Nothing is changed from here on.
-    Rest,
+    scanner: Scanner,
+    /// Input that begins with an incomplete frame.
+    input: BytesMut,
+    /// A header block whose last frame has not arrived.
+    block: Option<Block>,
+    /// Output that has not been read.
+    output: BytesMut,
 }
 
 impl Requests {
-    pub(super) fn receive(&mut self, bytes: &[u8]) {
-        self.received.extend_from_slice(bytes);
-        while self.step() {}
+    /// Filters the next bytes of the connection. Returns how many at their front the caller passes
+    /// on as they are; the output for the rest comes from [`Requests::read`].
+    pub(super) fn filter(&mut self, bytes: &[u8]) -> usize {
+        let is_idle = self.input.is_empty() && self.block.is_none() && self.output.is_empty();
+        let unchanged = if is_idle { self.scanner.skip_unchanged(bytes) } else { 0 };
+        if unchanged < bytes.len() {
+            self.push(&bytes[unchanged..]);
+        }
+        unchanged
     }
 
-    /// The connection has ended.
-    pub(super) fn end(&mut self) {
-        self.at = At::Rest;
-        self.step();
-    }
-
-    /// Whether there is something to read, even if it is only the end.
-    pub(super) fn is_ready(&self) -> bool {
-        !self.ready.is_empty() || self.at == At::Rest
-    }
-
-    pub(super) fn read(&mut self, buffer: &mut ReadBuf<'_>) {
-        let bytes = self.ready.len().min(buffer.remaining());
-        buffer.put_slice(&self.ready[..bytes]);
-        self.ready.advance(bytes);
-    }
-
-    /// Whether everything from now on can be passed through unchanged.
-    pub(super) fn is_through(&self) -> bool {
-        self.ready.is_empty() && self.at == At::Rest
-    }
-
-    /// Advances by one step; false if more bytes are needed, or if everything has been handled.
-    fn step(&mut self) -> bool {
-        let received = self.received.len();
-        match self.at {
-            At::Preface => {
-                let compared = received.min(PREFACE.len());
-                if self.received[..compared] != PREFACE[..compared] {
-                    self.at = At::Rest;
-                } else if compared == PREFACE.len() {
-                    self.hand_on(compared);
-                    self.at = At::Frame;
-                } else {
-                    return false;
-                }
+    /// Like [`Requests::filter`], but all output comes from [`Requests::read`].
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.input.extend_from_slice(bytes);
+        loop {
+            if self.block.is_none() {
+                let unchanged = self.scanner.skip_unchanged(&self.input);
+                self.output.extend_from_slice(&self.input[..unchanged]);
+                self.input.advance(unchanged);
             }
-            At::Frame => {
-                let Some([a, b, c, kind, flags]) = self.received.first_chunk() else {
-                    return false;
-                };
-                let (kind, flags) = (*kind, *flags);
-                let length = u32::from_be_bytes([0, *a, *b, *c]) as usize;
-                if received < FRAME_HEADER_BYTES {
-                    return false;
-                }
-                if kind != HEADERS || length > FRAME_BYTES_MAX {
-                    self.at = At::Payload(FRAME_HEADER_BYTES + length);
-                    return true;
-                }
-                if received < FRAME_HEADER_BYTES + length {
-                    return false;
-                }
-                self.headers(length, flags);
-            }
-            At::Payload(0) => self.at = At::Frame,
-            At::Payload(_) if received == 0 => return false,
-            At::Payload(to_come) => {
-                let bytes = to_come.min(received);
-                self.hand_on(bytes);
-                self.at = At::Payload(to_come - bytes);
-            }
-            At::Rest => {
-                self.hand_on(received);
-                return false;
+            if !self.take_frame() {
+                break;
             }
         }
+        release_if_empty(&mut self.input);
+    }
+
+    /// Moves as much output into `buffer` as fits.
+    pub(super) fn read(&mut self, buffer: &mut ReadBuf<'_>) {
+        if self.output.is_empty() {
+            return;
+        }
+        let bytes = self.output.len().min(buffer.remaining());
+        buffer.put_slice(&self.output[..bytes]);
+        self.output.advance(bytes);
+        release_if_empty(&mut self.output);
+    }
+
+    /// Whether all further bytes can bypass the filter, as those of HTTP/1.1 do.
+    pub(super) fn is_finished(&self) -> bool {
+        self.scanner.position == Position::Unfiltered && self.output.is_empty()
+    }
+
+    /// Takes the next frame of a header block from the input; false if more input is needed.
+    fn take_frame(&mut self) -> bool {
+        let Some(head) = Head::parse(&self.input) else { return false };
+        let (expected, buffered) = match &self.block {
+            Some(block) => ((CONTINUATION, block.head.stream), block.frame_bytes),
+            None => ((HEADERS, head.stream), 0),
+        };
+        if (head.kind, head.stream) != expected {
+            return self.fail("a header block is interrupted by another frame");
+        }
+        if buffered + head.frame_bytes() > BLOCK_BYTES_MAX {
+            return self.fail("a header block is larger than 2 MiB");
+        }
+        let Some(payload) = self.input.get(FRAME_HEADER_BYTES..head.frame_bytes()) else {
+            return false;
+        };
+        let block = match self.block.take() {
+            Some(block) => Some(block.continued(head, payload)),
+            None => Block::begin(head, payload),
+        };
+        let Some(block) = block else { return self.fail("a HEADERS frame is too short") };
+        self.input.advance(head.frame_bytes());
+        if head.flags & END_HEADERS == 0 {
+            self.block = Some(block);
+            return true;
+        }
+        let Some(fields) = self.scanner.table.rewrite(&block.fields) else {
+            return self.fail("a header block is not valid HPACK");
+        };
+        block.write(&fields, &mut self.output);
         true
     }
 
-    fn hand_on(&mut self, bytes: usize) {
-        self.ready.extend_from_slice(&self.received[..bytes]);
-        self.received.advance(bytes);
+    /// Makes `h2` close the connection with PROTOCOL_ERROR, as it would for the client's own bytes:
+    /// a CONTINUATION frame that continues nothing is a connection error (RFC 9113, 6.10).
+    fn fail(&mut self, error: &str) -> bool {
+        tracing::warn!(error, "closing an HTTP/2 client connection");
+        Head { length: 0, kind: CONTINUATION, flags: END_HEADERS, stream: 0 }
+            .write(&mut self.output);
+        self.block = None;
+        self.scanner.position = Position::Unfiltered;
+        true
     }
+}
 
-    /// Passes on a complete headers frame, corrected if necessary.
-    fn headers(&mut self, length: usize, flags: u8) {
-        let frame = self.received.split_to(FRAME_HEADER_BYTES + length);
-        let padding = if flags & PADDED > 0 { 1 } else { 0 };
-        let priority = if flags & PRIORITY > 0 { 5 } else { 0 };
-        let begin = FRAME_HEADER_BYTES + padding + priority;
-        let Some(block) = frame.get(begin..).and_then(without_scheme) else {
-            self.ready.extend_from_slice(&frame);
-            if !self.corrects {
-                self.at = At::Rest;
+/// An idle connection keeps no buffer.
+fn release_if_empty(buffer: &mut BytesMut) {
+    if buffer.is_empty() {
+        *buffer = BytesMut::new();
+    }
+}
+
+/// Follows the frames of a connection.
+#[derive(Default)]
+struct Scanner {
+    position: Position,
+    table: Table,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Position {
+    /// In the preface, of which this many bytes have been seen.
+    Preface(usize),
+    /// This many bytes before the next frame.
+    BeforeFrame(usize),
+    /// The connection is not HTTP/2, or is being closed.
+    Unfiltered,
+}
+
+impl Default for Position {
+    fn default() -> Position {
+        Position::Preface(0)
+    }
+}
+
+impl Scanner {
+    /// Advances over the bytes that need no change, and returns their number. It stops at an
+    /// incomplete frame header, and at a header block that is incomplete or must be rewritten.
+    fn skip_unchanged(&mut self, bytes: &[u8]) -> usize {
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            match self.position {
+                Position::Preface(seen) => {
+                    let count = rest.len().min(PREFACE.len() - seen);
+                    self.position = if rest[..count] != PREFACE[seen..seen + count] {
+                        Position::Unfiltered
+                    } else if seen + count == PREFACE.len() {
+                        Position::BeforeFrame(0)
+                    } else {
+                        Position::Preface(seen + count)
+                    };
+                    rest = &rest[count..];
+                }
+                Position::BeforeFrame(0) => match self.accept_frame(rest) {
+                    Some(head) => self.position = Position::BeforeFrame(head.frame_bytes()),
+                    None => break,
+                },
+                Position::BeforeFrame(left) => {
+                    let count = rest.len().min(left);
+                    self.position = Position::BeforeFrame(left - count);
+                    rest = &rest[count..];
+                }
+                Position::Unfiltered => return bytes.len(),
             }
-            return;
-        };
-        self.corrects = true;
-        self.ready.put_uint((begin - FRAME_HEADER_BYTES + block.len()) as u64, 3);
-        self.ready.extend_from_slice(&frame[3..begin]);
-        self.ready.extend_from_slice(&block);
-    }
-}
-
-/// Compressed headers without the scheme in `:authority`; `None` if there is no scheme.
-fn without_scheme(headers: &[u8]) -> Option<Vec<u8>> {
-    let mut rest = headers;
-    loop {
-        let name = match *rest.first()? {
-            // An indexed header, or a new size for the table.
-            0x80.. => integer(&mut rest, 7).map(|_| None)?,
-            0x20..0x40 => integer(&mut rest, 5).map(|_| None)?,
-            0x40..0x80 => Some(integer(&mut rest, 6)?),
-            0..0x20 => Some(integer(&mut rest, 4)?),
-        };
-        let Some(name) = name else { continue };
-        if name == 0 {
-            string(&mut rest)?;
         }
-        let before = headers.len() - rest.len();
-        let (value, code) = string(&mut rest)?;
-        if name == AUTHORITY {
-            let value = shortened(value, code)?;
-            let mut headers = headers[..before].to_vec();
-            put_length(value.len(), code, &mut headers);
-            headers.extend(value);
-            headers.extend(rest);
-            return Some(headers);
+        bytes.len() - rest.len()
+    }
+
+    /// The header of the frame that `bytes` begin with, if that frame can be passed on unchanged.
+    fn accept_frame(&mut self, bytes: &[u8]) -> Option<Head> {
+        let head = Head::parse(bytes)?;
+        if head.kind != HEADERS {
+            return Some(head);
+        }
+        if head.flags & END_HEADERS == 0 || head.frame_bytes() > BLOCK_BYTES_MAX {
+            return None;
+        }
+        let (_, fields) = head.split(bytes.get(FRAME_HEADER_BYTES..head.frame_bytes())?)?;
+        self.table.accept_unchanged(fields).then_some(head)
+    }
+}
+
+/// A frame header.
+#[derive(Clone, Copy)]
+struct Head {
+    /// Bytes of the payload.
+    length: usize,
+    kind: u8,
+    flags: u8,
+    stream: u32,
+}
+
+impl Head {
+    fn parse(bytes: &[u8]) -> Option<Head> {
+        let [a, b, c, kind, flags, stream @ ..] = *bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let length = u32::from_be_bytes([0, a, b, c]) as usize;
+        // The highest bit of a stream id is reserved, and ignored.
+        Some(Head { length, kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
+    }
+
+    fn write(self, output: &mut BytesMut) {
+        output.put_uint(self.length as u64, 3);
+        output.put_slice(&[self.kind, self.flags]);
+        output.put_u32(self.stream);
+    }
+
+    fn frame_bytes(self) -> usize {
+        FRAME_HEADER_BYTES + self.length
+    }
+
+    /// The priority and the header fields in the payload of a HEADERS frame, without the padding.
+    /// `None` if the payload is shorter than the flags say.
+    fn split(self, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
+        if self.flags & PADDED != 0 {
+            let (padding, rest) = payload.split_first()?;
+            payload = &rest[..rest.len().checked_sub(usize::from(*padding))?];
+        }
+        payload.split_at_checked(if self.flags & PRIORITY != 0 { PRIORITY_BYTES } else { 0 })
+    }
+}
+
+/// A header block: a HEADERS frame and the CONTINUATION frames that follow it.
+struct Block {
+    head: Head,
+    priority: Vec<u8>,
+    fields: Vec<u8>,
+    /// Bytes of all its frames. Their headers count, so that empty frames reach the limit too.
+    frame_bytes: usize,
+}
+
+impl Block {
+    fn begin(head: Head, payload: &[u8]) -> Option<Block> {
+        let (priority, fields) = head.split(payload)?;
+        let frame_bytes = head.frame_bytes();
+        Some(Block { head, priority: priority.to_vec(), fields: fields.to_vec(), frame_bytes })
+    }
+
+    fn continued(mut self, head: Head, payload: &[u8]) -> Block {
+        self.fields.extend_from_slice(payload);
+        self.frame_bytes += head.frame_bytes();
+        self
+    }
+
+    /// Writes the block with these fields, in as few frames as possible and without padding.
+    fn write(&self, mut fields: &[u8], output: &mut BytesMut) {
+        let mut head = Head { flags: self.head.flags & !(PADDED | END_HEADERS), ..self.head };
+        let mut priority = self.priority.as_slice();
+        loop {
+            let (fragment, rest) =
+                fields.split_at(fields.len().min(FRAME_BYTES_MAX - priority.len()));
+            head.length = priority.len() + fragment.len();
+            if rest.is_empty() {
+                head.flags |= END_HEADERS;
+            }
+            head.write(output);
+            output.put_slice(priority);
+            output.put_slice(fragment);
+            if rest.is_empty() {
+                return;
+            }
+            (head.kind, head.flags, priority, fields) = (CONTINUATION, 0, &[], rest);
         }
     }
-}
-
-/// The value without its scheme.
-fn shortened(value: &[u8], code: u8) -> Option<Vec<u8>> {
-    if code != HUFFMAN {
-        return SCHEMES.iter().find_map(|(scheme, ..)| value.strip_prefix(*scheme)).map(Vec::from);
-    }
-    let mut first = [0; 8];
-    first.iter_mut().zip(value).for_each(|(to, from)| *to = *from);
-    let first = u64::from_be_bytes(first);
-    let is_first = |bits: u64, count: usize| (first ^ bits) >> (64 - count) == 0;
-    let (_, _, count) = SCHEMES.iter().find(|(_, bits, count)| is_first(*bits, *count))?;
-    moved(value, *count)
-}
-
-/// The part of a Huffman-coded string that starts at this bit. `None` if it has codes of more than
-/// eight bits, which no host name has.
-fn moved(coded: &[u8], from: usize) -> Option<Vec<u8>> {
-    // After the last code, the byte is filled up with ones.
-    let byte = |number: usize| coded.get(number).copied().unwrap_or(u8::MAX);
-    let eight_bits = |at: usize| {
-        let both = u16::from_be_bytes([byte(at / 8), byte(at / 8 + 1)]);
-        (both << (at % 8)).to_be_bytes()[0]
-    };
-    let mut end = from;
-    loop {
-        end += match eight_bits(end) {
-            0..0x50 => 5,
-            0x50..0xb8 => 6,
-            0xb8..0xf8 => 7,
-            0xf8..0xfe => 8,
-            0xfe.. => break,
-        };
-    }
-    let is_all = (coded.len() * 8).checked_sub(end).is_some_and(|padding| padding < 8);
-    is_all.then(|| (from..end).step_by(8).map(eight_bits).collect())
-}
-
-/// A number that begins in the last `bits` bits of a byte.
-fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
-    let most = (1 << bits) - 1;
-    let mut number = usize::from(byte(bytes)?) & most;
-    if number < most {
-        return Some(number);
-    }
-    for shift in [0, 7, 14] {
-        let more = usize::from(byte(bytes)?);
-        number += (more & 0x7f) << shift;
-        if more < 0x80 {
-            return Some(number);
-        }
-    }
-    None
-}
-
-fn byte(bytes: &mut &[u8]) -> Option<u8> {
-    let (first, rest) = bytes.split_first()?;
-    *bytes = rest;
-    Some(*first)
-}
-
-/// A string as it is encoded, and [`HUFFMAN`] if it is Huffman-coded.
-fn string<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], u8)> {
-    let code = bytes.first()? & HUFFMAN;
-    let length = integer(bytes, 7)?;
-    let (string, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some((string, code))
-}
-
-fn put_length(length: usize, code: u8, to: &mut Vec<u8>) {
-    const MOST: usize = 0x7f;
-    if length < MOST {
-        return to.push(code | length as u8);
-    }
-    to.push(code | MOST as u8);
-    let mut rest = length - MOST;
-    while rest > MOST {
-        to.push(0x80 | (rest & MOST) as u8);
-        rest >>= 7;
-    }
-    to.push(rest as u8);
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// From RFC 7541: `https://www.example.com` and `www.example.com`.
-    const WITH: &[u8] = b"\x9d\x29\xad\x17\x18\x63\xc7\x8f\x0b\x97\xc8\xe9\xae\x82\xae\x43\xd3";
-    const WITHOUT: &[u8] = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
-
-    /// Codes of the characters in the tests' addresses.
-    const CODES: [(char, &str); 14] = [
-        ('h', "100111"),
-        ('t', "01001"),
-        ('p', "101011"),
-        (':', "1011100"),
-        ('/', "011000"),
-        ('.', "010111"),
-        ('0', "00000"),
-        ('1', "00001"),
-        ('2', "00010"),
-        ('3', "011001"),
-        ('7', "011101"),
-        ('9', "011111"),
-        ('z', "1111011"),
-        ('Z', "11111101"),
-    ];
-
-    fn coded(text: &str) -> Vec<u8> {
-        let code = |letter| CODES.iter().find(|(it, _)| *it == letter).unwrap().1;
-        let mut bits: String = text.chars().map(code).collect();
-        while !bits.len().is_multiple_of(8) {
-            bits.push('1');
-        }
-        let bytes = (0..bits.len()).step_by(8);
-        bytes.map(|at| u8::from_str_radix(&bits[at..at + 8], 2).unwrap()).collect()
-    }
-
-    #[test]
-    fn the_scheme_goes_and_the_name_stays() {
-        assert_eq!(shortened(WITH, HUFFMAN).unwrap(), WITHOUT);
-        assert_eq!(shortened(WITHOUT, HUFFMAN), None);
-        for name in ["1", "127.0.0.1:2379", "0.0.0.0:1", "z", "zz", "9999", "99Z", "ZZZZZZZZ", "31"]
-        {
-            let with = format!("http://{name}");
-            assert_eq!(shortened(with.as_bytes(), 0).unwrap(), name.as_bytes());
-            assert_eq!(shortened(&coded(&with), HUFFMAN).unwrap(), coded(name), "{name}");
-            assert_eq!(shortened(name.as_bytes(), 0), None);
-            assert_eq!(shortened(&coded(name), HUFFMAN), None);
-        }
-        let odd = [&coded("http://0")[..], &[0xff, 0xc7]].concat();
-        assert_eq!(shortened(&odd, HUFFMAN), None, "a long code");
-    }
-
-    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
-        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
-        [&length[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
-    }
-
-    /// `:method: POST`, a new table size, `:path`, a header with a literal name, and the authority.
-    fn headers(authority: &[u8]) -> Vec<u8> {
-        let mut headers = b"\x83\x3f\xe1\x1f\x04\x02/x\x00\x01a\x01b\x41".to_vec();
-        put_length(authority.len(), 0, &mut headers);
-        [&headers[..], authority, b"\x86"].concat()
-    }
-
-    /// What is read from a connection that arrives in pieces of this size, and how many bytes of it
-    /// were checked.
-    fn read(connection: &[u8], size: usize) -> (Vec<u8>, usize) {
-        let (mut requests, mut read, mut looked_at) = (Requests::default(), Vec::new(), 0);
-        for piece in connection.chunks(size) {
-            if requests.is_through() {
-                read.extend(piece);
-                continue;
-            }
-            looked_at += piece.len();
-            requests.receive(piece);
-            while !requests.ready.is_empty() {
-                let mut space = [0; 7];
-                let mut buffer = ReadBuf::new(&mut space);
-                requests.read(&mut buffer);
-                read.extend(buffer.filled());
-            }
-        }
-        requests.end();
-        read.extend(&requests.ready);
-        (read, looked_at)
-    }
-
-    #[test]
-    fn each_request_is_corrected_however_the_bytes_come() {
-        let long = format!("http://{}", "x".repeat(300));
-        let connection = |authorities: &[&[u8]]| {
-            let mut connection = [PREFACE, &frame(4, 0, &[0; 6])].concat();
-            for authority in authorities {
-                connection.extend(frame(HEADERS, 4, &headers(authority)));
-                connection.extend(frame(0, 1, &[9; 100]));
-                // A request that refers to the same table entry.
-                connection.extend(frame(HEADERS, 4, b"\x83\xbe"));
-            }
-            let padded = [&[2, 0, 0, 0, 0, 1][..], &headers(authorities[0]), &[0, 0]].concat();
-            [connection, frame(HEADERS, PADDED | PRIORITY, &padded)].concat()
-        };
-        let wrong = connection(&[b"http://a:1", b"http://b", long.as_bytes()]);
-        let right = connection(&[b"a:1", b"b", &long.as_bytes()[7..]]);
-        for size in (1..40).chain([wrong.len()]) {
-            assert!(read(&wrong, size).0 == right, "pieces of {size}");
-            assert!(read(&right, size).0 == right, "pieces of {size}");
-        }
-        assert_eq!(read(&wrong, 1).1, wrong.len());
-        assert!(read(&right, 1).1 < 100, "only the first request is looked at");
-    }
-
-    #[test]
-    fn what_is_not_http2_is_left_alone() {
-        for text in ["GET / HTTP/1.1\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nS", "P", ""] {
-            for size in [1, 100] {
-                assert_eq!(read(text.as_bytes(), size).0, text.as_bytes());
-            }
-        }
-    }
-}
+mod tests;

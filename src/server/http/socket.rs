@@ -11,9 +11,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::{authority::Requests, places::Place};
 
-/// Bytes read from a socket at a time while they are checked.
-const CHUNK_BYTES: usize = 4 << 10;
-
 /// The socket owns its place: a connection that becomes a WebSocket outlives the task that accepted
 /// it.
 pub(super) struct Held<S> {
@@ -50,11 +47,11 @@ impl<S: AsyncRead + Unpin> Held<S> {
         Ok(Some(byte[0]))
     }
 
-    /// Corrects the requests that are read from it: see [`Requests`].
+    /// Removes invalid authorities from the requests that are read from it: see [`Requests`].
     pub(super) fn with_authorities(mut self) -> Held<S> {
         let mut requests = Box::new(Requests::default());
         if let Ahead::Byte(byte) = self.ahead {
-            requests.receive(&[byte]);
+            requests.push(&[byte]);
         }
         self.ahead = Ahead::Requests(requests);
         self
@@ -76,17 +73,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for Held<S> {
                 return Poll::Ready(Ok(()));
             }
             Ahead::Requests(requests) => {
-                while !requests.is_ready() {
-                    let mut chunk = [0; CHUNK_BYTES];
-                    let mut chunk = ReadBuf::new(&mut chunk);
-                    ready!(socket.as_mut().poll_read(context, &mut chunk))?;
-                    match chunk.filled() {
-                        [] => requests.end(),
-                        bytes => requests.receive(bytes),
-                    }
-                }
+                let start = buffer.filled().len();
                 requests.read(buffer);
-                if requests.is_through() {
+                while buffer.filled().len() == start {
+                    ready!(socket.as_mut().poll_read(context, buffer))?;
+                    if buffer.filled().len() == start {
+                        break; // the end of the connection
+                    }
+                    let unchanged = requests.filter(&buffer.filled()[start..]);
+                    buffer.set_filled(start + unchanged);
+                    requests.read(buffer);
+                }
+                if requests.is_finished() {
                     *ahead = Ahead::Nothing;
                 }
                 return Poll::Ready(Ok(()));
