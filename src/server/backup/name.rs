@@ -57,7 +57,9 @@ impl Name {
             bytes: next("b")?,
             random: next("")?.try_into().ok()?,
         };
-        Some(name).filter(|name| name.to_string() == text)
+        // Names are not authenticated. No log gets this far, and the next index must not overflow.
+        let is_in_range = name.first.max(name.last).max(name.index) <= u64::MAX / 2;
+        Some(name).filter(|name| is_in_range && name.to_string() == text)
     }
 }
 
@@ -65,5 +67,24 @@ impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Name { first, last, term, index, revision, unix_ms, bytes, random } = self;
         write!(f, "{first:020}-{last}-t{term}-i{index}-r{revision}-m{unix_ms}-b{bytes}-{random}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_with_an_index_that_no_log_reaches_is_ignored() {
+        let valid = Name { first: 3, last: 4, index: 4, ..Name::default() };
+        assert_eq!(Name::parse(&valid.to_string()), Some(valid));
+        let most = u64::MAX;
+        for name in [
+            Name { first: most, ..valid },
+            Name { last: most, ..valid },
+            Name { index: most, ..valid },
+        ] {
+            assert_eq!(Name::parse(&name.to_string()), None, "{name}");
+        }
     }
 }

@@ -95,7 +95,7 @@ impl Stretch {
 
     /// Bytes of its pieces.
     pub fn bytes(&self) -> u64 {
-        self.pieces.iter().map(|(name, _)| name.bytes).sum()
+        self.pieces.iter().map(|(name, _)| name.bytes).fold(0, u64::saturating_add)
     }
 }
 
