@@ -1,5 +1,5 @@
 //! What the fuzz targets share: the decoders of the server, compiled from its own files, and what
-//! is expected of them.
+//! is expected of them. A file that only one target needs is included by that target.
 
 #[path = "../../src/server"]
 #[allow(dead_code, unused_imports, reason = "only the decoding is used here")]

@@ -163,3 +163,65 @@ pub(crate) mod stats {
         None
     }
 }
+
+/// An object store in memory whose objects are not encrypted.
+pub(crate) mod backup {
+    use std::{collections::BTreeMap, sync::Arc};
+
+    use prost::Message;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0}")]
+    pub(crate) enum Error {
+        Setting(String),
+        Missing(String),
+        Damaged(String),
+        OtherKey(String),
+        Newer(String),
+        Lacks(String),
+    }
+
+    impl Error {
+        pub(crate) fn is_loss(&self) -> bool {
+            matches!(self, Error::Missing(_) | Error::Damaged(_))
+        }
+    }
+
+    #[derive(Clone, Default)]
+    pub(crate) struct Target(Arc<BTreeMap<String, Vec<u8>>>);
+
+    impl Target {
+        pub(crate) fn insert(&mut self, name: String, content: &[u8]) {
+            Arc::make_mut(&mut self.0).insert(name, content.to_vec());
+        }
+
+        pub(crate) fn len(&self) -> usize {
+            self.0.len()
+        }
+
+        pub(crate) fn url(&self) -> &str {
+            "memory://"
+        }
+
+        pub(crate) async fn get<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
+            let content = self.0.get(name).ok_or_else(|| Error::Missing(name.to_owned()))?;
+            M::decode(content.as_slice()).map_err(|_| Error::Damaged(name.to_owned()))
+        }
+
+        pub(crate) async fn list(&self, folder: &str) -> Result<Vec<String>, Error> {
+            let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+            let below = self.0.keys().filter_map(|name| name.strip_prefix(&prefix));
+            let mut names: Vec<_> = below.filter_map(|rest| rest.split('/').next()).collect();
+            names.dedup();
+            Ok(names.into_iter().map(str::to_owned).collect())
+        }
+
+        pub(crate) async fn put(&self, name: &str, _: impl Message) -> Result<(), Error> {
+            Err(Error::Setting(format!("{name} is read-only")))
+        }
+
+        pub(crate) async fn clear(&self, folder: &str) -> Result<(), Error> {
+            Err(Error::Setting(format!("{folder} is read-only")))
+        }
+    }
+}

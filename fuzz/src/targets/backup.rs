@@ -1,0 +1,156 @@
+//! The objects of a backup, and the planning of a restore from their names.
+//!
+//! If the first byte is even, the rest is XORed onto an encrypted object, which must then be
+//! refused. Otherwise it describes the objects of a backup. Names are not authenticated, and may
+//! hold any numbers; contents are taken as if they had been decrypted.
+
+#[path = "../../../src/server/backup"]
+#[allow(dead_code, reason = "nothing is written or restored here")]
+mod server {
+    mod line;
+    mod name;
+    mod plan;
+    mod seal;
+    mod stretch;
+
+    use self::{line::Line, name::Name, stretch::Stretch};
+    pub(super) use self::{plan::Plan, stretch::Goal};
+    use crate::stand_in::backup::{Error, Target};
+    use base::proto::care::BackupPiece;
+
+    /// Encrypts a piece, lets `change` at the object, and decrypts it.
+    pub(super) fn reopen(
+        piece: &BackupPiece,
+        change: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<BackupPiece> {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
+        let key = seal::Key::read(file.as_ref()).expect("any long file is a key");
+        let mut object = Vec::from(key.seal("name", piece));
+        change(&mut object);
+        key.open("name", object.into()).ok()
+    }
+
+    /// Reads what a leader and `orrery backup list` read of each line.
+    pub(super) async fn survey(target: &Target) -> Result<(), Error> {
+        for cluster in Line::clusters(target).await? {
+            for line in Line::all(target, cluster).await? {
+                let _ = (line.end().await, line.span().await, line.last_trial().await);
+            }
+        }
+        Ok(())
+    }
+}
+
+use futures::executor::block_on;
+use prost::Message;
+
+use self::server::{Goal, Plan};
+use super::Script;
+use crate::{memory, stand_in::backup::Target};
+use base::proto::care::{BackupCheckpoint, BackupEntry, BackupPiece, Mark};
+
+/// Kinds of steps.
+const CHECKPOINT: u8 = 0;
+const FOLDER: u8 = 1;
+const PIECE: u8 = 2;
+const LINE: u8 = 3;
+
+const OBJECTS_MAX: usize = 32;
+const MEMORY_BYTES_MAX: usize = 4 << 20;
+
+pub fn run(input: &[u8]) {
+    let [mode, rest @ ..] = input else { return };
+    memory::bounded(MEMORY_BYTES_MAX, || {
+        if mode % 2 == 0 { corrupted(Script(rest)) } else { planned(Script(rest)) }
+    });
+}
+
+fn corrupted(mut script: Script<'_>) {
+    let (piece, mut is_changed) = (piece(1), false);
+    let opened = server::reopen(&piece, |object| {
+        let original = object.clone();
+        object.resize(object.len().saturating_add_signed(script.byte().cast_signed().into()), 0);
+        object.iter_mut().for_each(|byte| *byte ^= script.byte());
+        is_changed = *object != original;
+    });
+    assert_eq!(opened, (!is_changed).then_some(piece));
+}
+
+fn planned(mut script: Script<'_>) {
+    let (kind, wanted) = (script.byte(), number(&mut script));
+    let goal = match kind % 4 {
+        0 => Goal::Newest,
+        1 => Goal::Time(wanted.cast_signed()),
+        2 => Goal::Revision(wanted.cast_signed()),
+        _ => Goal::Index(wanted),
+    };
+    let target = objects(script);
+    let _ = block_on(server::survey(&target));
+    let Ok(plan) = block_on(Plan::find(&target, None, goal)) else { return };
+    let _ = plan.stretch.bytes();
+    match goal {
+        Goal::Newest => {}
+        Goal::Time(unix_ms) => assert!(plan.stretch.end.unix_ms <= unix_ms),
+        Goal::Revision(revision) => assert!(plan.stretch.end.revision <= revision),
+        Goal::Index(index) => assert_eq!(plan.stretch.end.index, index),
+    }
+}
+
+/// Small numbers, and those at the ends of the signed and the unsigned range.
+fn number(script: &mut Script<'_>) -> u64 {
+    match script.byte() {
+        small @ 0..240 => small.into(),
+        large @ 240..248 => (1 << 63) + u64::from(large - 240) - 4,
+        largest => u64::MAX - u64::from(u8::MAX - largest),
+    }
+}
+
+fn objects(mut script: Script<'_>) -> Target {
+    let line_at = |unix_ms: u64| format!("{:016x}/{unix_ms}-t1-{:016x}", 1, 2);
+    let (mut target, mut line, mut folder) = (Target::default(), line_at(0), String::from("x"));
+    while !script.is_over() && target.len() < OBJECTS_MAX {
+        let step = script.byte() % 4;
+        let [first, last, index, revision, unix_ms, bytes] = [(); 6].map(|()| number(&mut script));
+        let name = format!("{first:020}-{last}-t1-i{index}-r{revision}-m{unix_ms}-b{bytes}-7");
+        let length = script.byte().into();
+        let content = script.bytes(length);
+        match step {
+            CHECKPOINT => target.insert(format!("{line}/checkpoints/{name}"), content),
+            FOLDER => folder = name,
+            PIECE => target.insert(format!("{line}/log/{folder}/{name}"), content),
+            _ => line = line_at(unix_ms),
+        }
+    }
+    target
+}
+
+fn mark(index: u8) -> Mark {
+    Mark { term: 1, node: 1, index: index.into(), revision: index.into(), unix_ms: index.into() }
+}
+
+/// The two entries after an index.
+fn piece(after: u8) -> BackupPiece {
+    let entry = BackupEntry { term: 1, node: 1, kind: 0, payload: "put".into() };
+    let marks = vec![mark(after + 1), mark(after + 2)];
+    BackupPiece { after: Some(mark(after)), entries: vec![entry; 2], marks }
+}
+
+/// An intact object, and a backup of two lines with each kind of goal.
+pub fn seeds() -> Vec<Vec<u8>> {
+    let step = |kind: u8, first: u8, last: u8, content: Vec<u8>| {
+        [vec![kind, first, last, last, last, last, 50, content.len() as u8], content].concat()
+    };
+    let line = |at: u8| {
+        let checkpoint = BackupCheckpoint { mark: Some(mark(at)), ..Default::default() };
+        [
+            step(LINE, 0, at, Vec::new()),
+            step(CHECKPOINT, at + 1, at, checkpoint.encode_to_vec()),
+            step(FOLDER, at + 1, at, Vec::new()),
+            step(PIECE, at + 1, at + 2, piece(at).encode_to_vec()),
+            step(PIECE, at + 3, at + 4, piece(at + 2).encode_to_vec()),
+        ]
+        .concat()
+    };
+    let backups = (0..4).map(|goal| [vec![1, goal, 4], line(1), line(10)].concat());
+    backups.chain([vec![0, 0], vec![0, 0, 1]]).collect()
+}

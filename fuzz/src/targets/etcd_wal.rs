@@ -1,0 +1,130 @@
+//! etcd's write-ahead log, as adoption reads it.
+//!
+//! An input is the index after which entries are wanted, then steps that write the files. Records
+//! get correct checksums, so that the reader looks inside them; other steps add raw bytes.
+
+#[path = "../../../src/server/exchange"]
+#[allow(dead_code, reason = "only the entries are checked here")]
+mod server {
+    mod wal;
+
+    use std::path::{Path, PathBuf};
+
+    /// The variants of the server's error that the reader makes.
+    #[derive(Debug)]
+    enum Error {
+        File { path: PathBuf, error: std::io::Error },
+        Log { path: PathBuf, offset: u64, what: String },
+        Gap { path: PathBuf, what: String },
+    }
+
+    /// The indexes of the entries, and the commit index.
+    pub(super) fn read(dir: &Path, after: u64) -> Option<(Vec<u64>, u64)> {
+        let wal = wal::read(dir, after).ok()?;
+        Some((wal.entries.iter().map(|entry| entry.index).collect(), wal.commit))
+    }
+}
+
+use std::fs;
+
+use prost::Message;
+
+use super::Script;
+use crate::memory;
+use base::proto::etcddisk::{Entry, HardState, Record, Snapshot};
+
+/// Steps. Those from 1 to 5 write a record of that type.
+const METADATA: u8 = 1;
+const ENTRY: u8 = 2;
+const STATE: u8 = 3;
+const CRC: u8 = 4;
+const SNAPSHOT: u8 = 5;
+const NEXT_FILE: u8 = 6;
+const RAW: u8 = 7;
+const ZEROS: u8 = 8;
+const CUT: u8 = 9;
+
+const FILES_MAX: usize = 4;
+
+/// The reader's buffer, and the records of a short input.
+const MEMORY_BYTES_MAX: usize = 4 << 20;
+
+pub fn run(input: &[u8]) {
+    let mut script = Script(input);
+    let after = index(script.byte());
+    let dir = tempfile::tempdir().expect("there is a temporary directory");
+    for ((number, first), content) in files(script) {
+        let path = dir.path().join(format!("{number:016x}-{first:016x}.wal"));
+        fs::write(path, content).expect("the directory is writable");
+    }
+    let read = memory::bounded(MEMORY_BYTES_MAX, || server::read(dir.path(), after));
+    let Some((indexes, commit)) = read else { return };
+    let mut last = after;
+    for index in indexes {
+        assert_eq!(Some(index), last.checked_add(1), "the entries have a gap");
+        last = index;
+    }
+    assert!(commit <= last, "a committed entry is missing");
+}
+
+/// Small numbers, and the largest ones.
+fn index(byte: u8) -> u64 {
+    if byte < 250 { byte.into() } else { u64::MAX - u64::from(u8::MAX - byte) }
+}
+
+/// The numbers in the name of each file, and its content.
+fn files(mut script: Script<'_>) -> Vec<((u64, u64), Vec<u8>)> {
+    let (mut files, mut name, mut content, mut crc) = (Vec::new(), (0, 0), Vec::new(), 0);
+    while !script.is_over() {
+        let (step, count) = (script.byte() % (CUT + 1), script.byte());
+        match step {
+            NEXT_FILE if files.len() + 1 < FILES_MAX => {
+                files.push((name, std::mem::take(&mut content)));
+                name = (index(count), index(script.byte()));
+            }
+            RAW => content.extend(script.bytes(count.into())),
+            ZEROS => content.resize(content.len() + 4 * usize::from(count), 0),
+            CUT => content.truncate(content.len().saturating_sub(count.into())),
+            kind => {
+                let data = script.bytes(count.into());
+                if kind != CRC {
+                    crc = crc32c::crc32c_append(crc, data);
+                }
+                let record = Record { r#type: kind.into(), crc, data: data.to_vec().into() };
+                append(&record.encode_to_vec(), &mut content);
+            }
+        }
+    }
+    files.push((name, content));
+    files
+}
+
+fn append(record: &[u8], file: &mut Vec<u8>) {
+    let padding = record.len().next_multiple_of(8) - record.len();
+    let flag = if padding > 0 { (0x80 | padding as u64) << 56 } else { 0 };
+    file.extend((flag | record.len() as u64).to_le_bytes());
+    file.extend(record);
+    file.resize(file.len() + padding, 0);
+}
+
+/// A log of two files in which a later leader has replaced an entry, with several endings.
+pub fn seeds() -> Vec<Vec<u8>> {
+    let step = |kind: u8, data: Vec<u8>| [vec![kind, data.len() as u8], data].concat();
+    let entry = |term, index| {
+        step(ENTRY, Entry { term, index, data: "put".into(), ..Entry::default() }.encode_to_vec())
+    };
+    let log = [
+        step(CRC, Vec::new()),
+        step(METADATA, vec![8, 1, 16, 2]),
+        step(SNAPSHOT, Snapshot { index: 0, term: 0 }.encode_to_vec()),
+        [entry(1, 1), entry(1, 2), entry(1, 3)].concat(),
+        vec![NEXT_FILE, 1, 4],
+        step(CRC, Vec::new()),
+        [entry(2, 3), entry(2, 4)].concat(),
+        step(STATE, HardState { term: 2, vote: 1, commit: 3 }.encode_to_vec()),
+    ]
+    .concat();
+    let endings = [vec![], vec![CUT, 5], vec![CUT, 12, ZEROS, 255], entry(2, u64::MAX)];
+    let inputs = |after: u8| endings.each_ref().map(|end| [&[after][..], &log, end].concat());
+    [0, 2, 4, 254].into_iter().flat_map(inputs).collect()
+}

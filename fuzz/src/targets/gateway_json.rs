@@ -1,0 +1,92 @@
+//! Request bodies of the JSON gateway.
+//!
+//! An input is a method, a size of pieces, and a body. What is accepted must survive being written
+//! and read again, and a stream must give the same requests however it is split.
+
+#[path = "../../../src/server/http/gateway"]
+#[allow(dead_code, reason = "no limit is applied here")]
+mod server {
+    mod json;
+
+    use prost_reflect::MessageDescriptor;
+
+    pub(super) fn read(kind: &MessageDescriptor, body: &[u8]) -> Option<Vec<u8>> {
+        json::read(kind, body).ok()
+    }
+
+    pub(super) fn write(kind: &MessageDescriptor, message: Vec<u8>) -> Option<Vec<u8>> {
+        serde_json::to_vec(&json::Json::of(kind, message.into())?).ok()
+    }
+
+    /// The requests of a stream up to the first malformed one, where the gateway stops reading.
+    pub(super) fn stream(kind: &MessageDescriptor, body: &[u8], size: usize) -> Vec<Vec<u8>> {
+        let (mut objects, mut requests) = (json::Objects::default(), Vec::new());
+        for piece in body.chunks(size) {
+            objects.push(piece);
+            while let Some(object) = objects.next() {
+                let Some(request) = read(kind, &object) else { return requests };
+                requests.push(request);
+            }
+        }
+        requests
+    }
+}
+
+use std::sync::LazyLock;
+
+use prost_reflect::{DescriptorPool, MessageDescriptor};
+
+use self::server::{read, stream, write};
+use crate::memory;
+use base::proto::CLIENT_API;
+
+/// The request of each method.
+static KINDS: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(CLIENT_API).expect("the build has made it");
+    let inputs = |service: prost_reflect::ServiceDescriptor| {
+        service.methods().map(|method| method.input()).collect::<Vec<_>>()
+    };
+    pool.services().flat_map(inputs).collect()
+});
+
+/// A message of two bytes, `{}`, is a map of fields in memory.
+const MEMORY_PER_BYTE: usize = 1024;
+
+pub fn run(input: &[u8]) {
+    let [method, size, body @ ..] = input else { return };
+    let kind = &KINDS[usize::from(*method) % KINDS.len()];
+    memory::bounded(MEMORY_PER_BYTE * body.len() + (64 << 10), || {
+        if let Some(message) = read(kind, body) {
+            let written = write(kind, message).expect("what was read is a message");
+            let again = read(kind, &written).and_then(|message| write(kind, message));
+            assert_eq!(again, Some(written));
+        }
+        assert_eq!(stream(kind, body, usize::from(*size) + 1), stream(kind, body, usize::MAX));
+    });
+}
+
+/// For each method, a body that names each field; and full requests of some.
+pub fn seeds() -> Vec<Vec<u8>> {
+    let range = r#"{"key":"YQ==","rangeEnd":"_-8","limit":"2","sort_order":"DESCEND"}"#;
+    let txn = format!(
+        r#"{{"compare":[{{"target":1,"version":2.0}}],"success":[{{"request_range":{range}}},
+        {{"request_txn":{{"failure":[{{"request_put":{{"lease":-1,"prev_kv":true}}}}]}}}}]}}"#
+    );
+    let watch =
+        r#"{"create_request":{"filters":["NOPUT",1]}} {"x":["}\"",{}]}{"cancel_request":{}}"#;
+    let mut inputs = Vec::new();
+    for (method, kind) in (0..).zip(KINDS.iter()) {
+        let fields: Vec<_> =
+            kind.fields().map(|field| format!("{:?}:null", field.name())).collect();
+        let full = match kind.name() {
+            "RangeRequest" => range,
+            "TxnRequest" => &txn,
+            "WatchRequest" => watch,
+            _ => r#"{"name":"\u00e9\n","ID":"1e3"}"#,
+        };
+        for body in [&format!("{{{}}}", fields.join(",")), full] {
+            inputs.push([&[method, 3], body.as_bytes()].concat());
+        }
+    }
+    inputs
+}
