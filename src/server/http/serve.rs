@@ -81,10 +81,19 @@ impl From<&Settings> for Connections {
     }
 }
 
-/// Streams that a client may open and reset before we have seen them. hyper's default of 20 is soon
-/// reached by a client that cancels a batch of requests; Go's server has no such limit, so no
-/// client expects one.
-const HTTP2_RESETS_PENDING_MAX: usize = 1000;
+/// Streams that a client may open and reset before we have seen them. Every call that times out
+/// while this member is too busy to read is one. Go's server has no such limit, so no client
+/// expects one; this is far more than a socket's buffer holds.
+const HTTP2_RESETS_PENDING_MAX: usize = 1_000_000;
+
+/// Unread bytes of one stream, after which flow control makes its client wait.
+const HTTP2_STREAM_WINDOW_BYTES: u32 = 1 << 20;
+
+/// Unread bytes of a connection: the most that HTTP/2 allows, so that, as in Go's server, only
+/// streams wait, and none for another. h2 also closes a connection whose unread DATA frames, at up
+/// to 256 bytes each, exceed half of this. That is four million frames; a full stream window holds
+/// 210,000 of the smallest messages.
+const HTTP2_CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// Bytes of a request's headers: as many as Go's server accepts. Tokens and what proxies add exceed
 /// the 16 KiB that hyper would allow.
@@ -418,6 +427,10 @@ fn protocols(settings: Connections, calls: Started) -> Builder<Started> {
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(settings.streams_max)
         .max_pending_accept_reset_streams(HTTP2_RESETS_PENDING_MAX)
+        // Counted over a connection's whole life, so a long-lived one would reach any limit.
+        .max_local_error_reset_streams(None)
+        .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(settings.ping_after)
         .keep_alive_timeout(settings.ping_patience);
     builder

@@ -373,3 +373,23 @@ async fn a_request_may_name_the_host_with_its_scheme() {
     socket.write_all(&request.concat()).await.unwrap();
     assert!(read_until(&mut socket, b"a page").await.ends_with("a page"));
 }
+
+#[tokio::test]
+async fn a_client_that_is_far_ahead_with_small_messages_keeps_its_connection() {
+    let unread = any(|request: axum::extract::Request| async move {
+        std::future::pending::<()>().await;
+        drop(request);
+    });
+    let server = start_with(router().route("/wait", unread).into(), Places::new(100)).await;
+    let mut socket = TcpStream::connect(server.address).await.unwrap();
+    // Empty settings, and a `POST` whose body is never read: 9,000 frames of seven bytes, which
+    // the initial window allows. Then a `GET` on the next stream.
+    let sent = [
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"[..],
+        b"\0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x04\x05/wait\x01\x01x",
+        &b"\0\0\x07\0\0\0\0\0\x01\0\0\0\0\x02\x08\x01".repeat(9000),
+        b"\0\0\x0c\x01\x05\0\0\0\x03\x82\x86\x04\x05/page\x01\x01x",
+    ];
+    socket.write_all(&sent.concat()).await.unwrap();
+    assert!(read_until(&mut socket, b"a page").await.ends_with("a page"));
+}
