@@ -31,7 +31,20 @@ impl FromIterator<KeyRange> for KeySet {
     }
 }
 
+/// Consecutive keys outside a set: the first, and the key before which they end, if they do.
+pub(super) type Gap = (Bytes, Option<Bytes>);
+
 impl KeySet {
+    /// The first keys at or after `from` that are not in the set; `None` if there are none.
+    pub(super) fn gap_from(&self, from: Bytes) -> Option<Gap> {
+        let behind = self.0.partition_point(|interval| interval.start <= from);
+        let start = match behind.checked_sub(1) {
+            Some(at) => self.0[at].end.clone()?.max(from),
+            None => from,
+        };
+        Some((start, self.0.get(behind).map(|next| next.start.clone())))
+    }
+
     /// Whether all keys of the range are in the set.
     ///
     /// A range that ends before it begins has no keys; as in etcd, its first key must be in the

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     ROOT, Rejection,
-    key_set::KeySet,
+    key_set::{Gap, KeySet},
     table::{self, State},
 };
 use crate::storage::{Error, Rows};
@@ -108,6 +108,21 @@ impl Rules {
             return Ok(());
         }
         Err(Rejection::PermissionDenied)
+    }
+
+    /// The first keys at or after `from` that [`Rules::check`] refuses; `None` if there are none.
+    pub fn refused_from(&self, asker: Asker<'_>, access: Access, from: Bytes) -> Option<Gap> {
+        if !self.state.enabled {
+            return None;
+        }
+        let is_current =
+            self.check_user(asker).is_ok() && asker.auth_revision == self.state.revision;
+        match (self.users.get(asker.user.as_bytes()).filter(|_| is_current), access) {
+            (None, _) => Some((from, None)),
+            (Some(rights), _) if rights.is_root => None,
+            (Some(rights), Access::Read) => rights.readable.gap_from(from),
+            (Some(rights), Access::Write) => rights.writable.gap_from(from),
+        }
     }
 }
 

@@ -45,6 +45,22 @@ pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     Ok(keys)
 }
 
+/// The smallest key of a lease that is at least `from` and, if that is given, less than `before`.
+pub fn first_key(
+    rows: &dyn Rows,
+    id: LeaseId,
+    from: &[u8],
+    before: Option<&[u8]>,
+) -> Result<Option<Bytes>, Error> {
+    let (prefix, before) = (lease_key(id), before.map(|key| attachment(id, key)));
+    let end = before.as_deref().map_or(End::OfPrefix(&prefix), End::Before);
+    let mut cursor = rows.cursor_to(Table::LeaseKeys, end);
+    cursor.seek(&attachment(id, from))?;
+    let Some((row_key, _)) = cursor.row() else { return Ok(None) };
+    let (of, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
+    Ok((of == id).then(|| Bytes::copy_from_slice(key)))
+}
+
 pub fn put(batch: &mut Batch<'_>, lease: &Lease) {
     let row = LeaseRow { ttl_secs: lease.ttl_secs, remaining_secs: lease.remaining_secs };
     batch.put(Table::Leases, &lease_key(lease.id), row.encode());

@@ -23,6 +23,10 @@ use base::{
     types::{KeyRange, LeaseId},
 };
 
+/// Searches among a lease's keys that stop at the next permitted range, and so pass over none of
+/// the removed rows in it. Later ones go on to the next key: a user may have thousands of ranges.
+const BOUNDED_SEARCHES: usize = 4;
+
 /// Checks the requests of one caller.
 #[derive(Clone, Copy)]
 pub struct Judge<'a> {
@@ -132,14 +136,25 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// Checks every key that is attached to the lease; for root that is not necessary.
+    /// Checks every key that is attached to the lease; for root that is not necessary. Searches
+    /// only between the caller's permitted ranges, so the keys within them cost nothing.
     pub fn lease_keys(&self, id: i64, access: Access) -> Result<(), Denied> {
         let Some(id) = LeaseId::from_wire(id) else { return Ok(()) };
         if self.rules.check_root(self.asker).is_ok() {
             return Ok(());
         }
-        for key in lease::table::keys(self.rows, id)? {
-            self.keys(access, &key, &Bytes::new())?;
+        let (mut from, mut searches) = (Bytes::new(), 0);
+        while let Some((start, end)) = self.rules.refused_from(self.asker, access, from) {
+            searches += 1;
+            let end = end.filter(|_| searches <= BOUNDED_SEARCHES);
+            from = match (lease::table::first_key(self.rows, id, &start, end.as_deref())?, end) {
+                (Some(key), _) => {
+                    self.keys(access, &key, &Bytes::new())?;
+                    key
+                }
+                (None, Some(end)) => end,
+                (None, None) => break,
+            };
         }
         Ok(())
     }
