@@ -27,6 +27,7 @@ pub(crate) mod node {
         Everybody,
         AsLearner,
         Nobody,
+        Diverged,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,6 +30,7 @@ mod report;
 mod strangers;
 mod survey;
 mod switch;
+mod term;
 mod trouble;
 mod users;
 

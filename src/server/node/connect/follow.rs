@@ -76,6 +76,7 @@ impl Duty {
                 Verdict::Unknown => return Err(Trouble::Apart("it is another cluster".to_owned())),
             }
         }
+        self.reach_term(&there).await?;
         let mut needs_copy = standby.stage() == Stage::Copying || standby.copy.is_some();
         loop {
             if needs_copy {
@@ -159,8 +160,10 @@ impl Duty {
     /// a word shows here, too.
     async fn keep_looking(&self, link: &Link) -> Result<Infallible, Trouble> {
         loop {
-            let (at, revision) = (Instant::now(), link.head().await?.revision);
+            let (at, there) = (Instant::now(), link.head().await?);
+            let revision = there.revision;
             self.note_look(at, revision);
+            self.reach_term(&there).await?;
             let floor = self.now(Freshness::Any).await?.0.keys().floor();
             let floor = link.floor_above(floor.map_or(0, Revision::get).max(1)).await?;
             if let Some(floor) = floor.filter(|floor| *floor <= self.head()) {

@@ -153,14 +153,16 @@ impl Posts {
             true => steps::give_back(&report, duty.lead(&link).await?),
             false => duty.check_rollback(&link).await.map(|()| steps::rollback(&report))?,
         };
+        let warning = Vec::from_iter(duty.term_warning(&link.head().await?));
         if order.dry_run {
-            return self.list(name, steps).await;
+            return self.list(name, [steps, warning].concat()).await;
         }
         let switched = match duty.has_prefix() {
             true => duty.give_back(&link).await?,
             false => duty.roll_back(&link).await?,
         };
-        self.list(name, vec![steps::switched(name, Stage::Following, &switched)]).await
+        let steps = vec![steps::switched(name, Stage::Following, &switched)];
+        self.list(name, [steps, warning].concat()).await
     }
 
     async fn delete(&self, order: ClustersDeleteRequest) -> Done {

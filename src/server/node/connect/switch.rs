@@ -70,7 +70,9 @@ impl Duty {
     /// Whether a cutover could happen now. Returns the last revision that is known to have come
     /// through this cluster.
     pub(super) async fn check_cutover(&self, link: &Link, quiet: Duration) -> Result<i64, Trouble> {
-        self.reach(link.head().await?.revision, CATCH_UP_MAX).await?;
+        let there = link.head().await?;
+        self.reach_term(&there).await?;
+        self.reach(there.revision, CATCH_UP_MAX).await?;
         self.require_same(link).await?;
         if self.has_same_users(link).await? != Some(true) {
             self.copy_users(link).await?;
@@ -94,7 +96,9 @@ impl Duty {
                 if users? == Some(false) {
                     return Err(Trouble::UsersChange);
                 }
-                match (last?.revision, leases) {
+                let last = last?;
+                self.check_term(&last)?;
+                match (last.revision, leases) {
                     (last, Some(leases)) if last == before || self.has_prefix() => {
                         break (last, leases);
                     }

@@ -30,6 +30,8 @@ pub(super) enum Trouble {
     Uncompared,
     #[error("{0} has not caught up within {1:?}{2}")]
     Behind(&'static str, Duration, String),
+    #[error("this cluster has the source's id and has not reached its term {0} yet; try again")]
+    Term(u64),
     #[error("users or roles are being changed; try again")]
     UsersChange,
     #[error(
