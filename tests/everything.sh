@@ -8,6 +8,7 @@ cd "$(dirname "$0")/.."
 # The cases of the released build read JSON with it.
 command -v jq >/dev/null || tests/install-packages.sh jq
 step check make --no-print-directory check
+step client-lints tests/clients/lint.sh
 # The etcd that the scripts of conformance run against, too.
 if command -v go >/dev/null; then
     step peers make --no-print-directory peers

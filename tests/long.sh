@@ -28,6 +28,8 @@ if command -v go >/dev/null; then
     run interop-older
     run kubernetes
     run jetcd
+    run clients
+    run suites
     run bench-trial
 else
     skip "etcd's, Kubernetes' and jetcd's tests, and the trial of the bench: Go is not installed"
