@@ -24,8 +24,8 @@ use base::{
 };
 
 /// Renewals of one stream that are under way at once. A client with many leases sends them all over
-/// one stream, and each takes a round trip to the leader.
-const RENEWALS_IN_FLIGHT: usize = 16;
+/// one stream, and each takes a round trip to the leader; those under way share it.
+const RENEWALS_IN_FLIGHT: usize = 1024;
 
 #[derive(Clone)]
 pub(crate) struct Lease {

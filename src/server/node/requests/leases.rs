@@ -1,9 +1,9 @@
 //! Leases as clients see them: keep-alive and remaining time, answered by the leader's clock.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{Semaphore, mpsc, oneshot},
     time::{Instant, timeout_at},
 };
 
@@ -33,6 +33,10 @@ pub(crate) const NOT_YET: i64 = -1;
 /// Renewals that wait for the next round. Further ones wait for a place in the queue.
 const QUEUE_MAX: usize = 4096;
 
+/// Renewals that ask the leader one by one at the same time. Each takes one of the 4,096 request
+/// slots of the connection that also carries votes and heartbeats.
+const SINGLE_RENEWALS_MAX: usize = 1024;
+
 /// A renewal that waits for a round. It is dropped if it has to be asked for by itself.
 type Waiting = (LeaseId, oneshot::Sender<i64>);
 
@@ -51,6 +55,7 @@ pub struct Leases {
     leader: Leader,
     reader: Reader,
     rounds: mpsc::Sender<Waiting>,
+    single_renewals: Arc<Semaphore>,
     timeout: Duration,
 }
 
@@ -63,7 +68,9 @@ impl Leases {
         timeout: Duration,
     ) -> (Leases, impl Future<Output = ()> + Send + 'static) {
         let (rounds, inbox) = mpsc::channel(QUEUE_MAX);
-        let leases = Leases { raft, leader: leader.clone(), reader, rounds, timeout };
+        let single_renewals = Arc::new(Semaphore::new(SINGLE_RENEWALS_MAX));
+        let leases =
+            Leases { raft, leader: leader.clone(), reader, rounds, single_renewals, timeout };
         let round = move |waiting| renew_together(leader.clone(), waiting, timeout);
         (leases, rounds::share(inbox, QUEUE_MAX, round))
     }
@@ -81,7 +88,7 @@ impl Leases {
         let ttl = match timeout_at(deadline, shared).await.map_err(|_| Error::Timeout)? {
             Some(ttl) => ttl,
             // Boxed: it is large and rare.
-            None => Box::pin(self.ask(LeaseRenew { id: id.get() }, deadline)).await?.ttl,
+            None => Box::pin(self.renew_alone(id, deadline)).await?,
         };
         Ok((ttl > 0).then_some(ttl))
     }
@@ -111,6 +118,13 @@ impl Leases {
         let mut ids: Vec<LeaseId> = view.leases()?.into_iter().map(|lease| lease.id).collect();
         ids.sort_by_key(|id| places.get(&id.get()).copied().unwrap_or(usize::MAX));
         Ok((view, ids))
+    }
+
+    /// Asks the leader outside of a round. The granted seconds; 0 when there is no such lease.
+    async fn renew_alone(&self, id: LeaseId, deadline: Instant) -> Result<i64, Error> {
+        let slot = timeout_at(deadline, self.single_renewals.acquire()).await;
+        let _slot = slot.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
+        Ok(self.ask(LeaseRenew { id: id.get() }, deadline).await?.ttl)
     }
 
     fn deadline(&self) -> Instant {
