@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_terms_are_kept() {
-        let applied: Vec<(u64, i64)> = (1..=200).map(|term| (term, term.cast_signed())).collect();
+        let applied: Vec<(u64, i64)> = (1..=200).zip(1..).collect();
         let terms = terms(&applied);
         assert_eq!((terms.starts.load().len(), terms.at(150)), (TERMS_MAX, 150));
     }
