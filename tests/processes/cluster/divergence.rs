@@ -173,10 +173,12 @@ async fn a_reverted_member_that_can_join_replaces_itself() {
 #[tokio::test]
 async fn all_members_can_be_reverted_together() {
     let (mut cluster, _) = three(Setup::new(3)).await;
-    let mut copies = Vec::new();
-    for at in 0..3 {
-        copies.push(copy_at_rest(&mut cluster, at).await);
+    let copies = [(); 3].map(|()| TempDir::new().unwrap());
+    cluster.kill(&[0, 1, 2]);
+    for (at, earlier) in copies.iter().enumerate() {
+        copy(cluster.data_dir(at), earlier.path()).unwrap();
     }
+    cluster.restart(&[0, 1, 2]).await.unwrap();
     put(&cluster, 0, "late").await;
     copies.iter().enumerate().for_each(|(at, earlier)| revert(&mut cluster, at, earlier));
     cluster.restart(&[0, 1, 2]).await.unwrap();

@@ -108,12 +108,13 @@ impl Membership {
         let mut ended = self.ended.clone();
         let is_removed = |ended: &Option<Ended>| *ended == Some(Ended::Removed);
         let refused = async { ended.wait_for(is_removed).await.is_ok() };
-        tokio::select! {
-            // The refusal also stops this member, which fails the proposal.
-            biased;
-            true = refused => Ok(others),
+        let removed = tokio::select! {
+            true = refused => return Ok(others),
             removed = self.propose_removal(id) => removed,
-        }
+        };
+        // The refusal also stops this member, and the proposal may fail of that first.
+        removed
+            .or_else(|error| if is_removed(&self.ended.borrow()) { Ok(others) } else { Err(error) })
     }
 
     async fn propose_removal(&self, id: MemberId) -> Result<Vec<Member>, Error> {
