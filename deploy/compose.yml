@@ -49,11 +49,11 @@ x-environment: &environment
   ETCD_INITIAL_CLUSTER_TOKEN: orrery-compose
   ETCD_CERT_FILE: /certs/server.crt
   ETCD_KEY_FILE: /certs/server.key
-  ETCD_TRUSTED_CA_FILE: /certs/ca.crt
+  ETCD_TRUSTED_CA_FILE: /certs/client-ca.crt
   ETCD_CLIENT_CERT_AUTH: "true"
   ETCD_PEER_CERT_FILE: /certs/peer.crt
   ETCD_PEER_KEY_FILE: /certs/peer.key
-  ETCD_PEER_TRUSTED_CA_FILE: /certs/ca.crt
+  ETCD_PEER_TRUSTED_CA_FILE: /certs/peer-ca.crt
   ETCD_PEER_CLIENT_CERT_AUTH: "true"
   ETCD_ENABLE_DISTRIBUTED_TRACING: ${ORRERY_TRACES:-false}
   ETCD_DISTRIBUTED_TRACING_ADDRESS: jaeger:4317

@@ -6,6 +6,7 @@ mod allowed;
 mod anybody;
 mod belongs;
 mod build;
+mod ca_set;
 mod certificate;
 pub mod chain;
 pub mod der;
@@ -29,6 +30,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, crypto::Crypt
 pub use allowed::Allowed;
 pub use belongs::Mismatch;
 use build::{client_config, server_config};
+pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, share_a_ca};
 pub use dialling::{Dialling, DiallingFlags};
 pub use held::Held;
 pub use make::{Authority, Usage, covers};

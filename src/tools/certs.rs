@@ -1,4 +1,4 @@
-//! `orrery certs`: an authority, and certificates for members and clients.
+//! `orrery certs`: two CAs, and certificates for members and clients.
 
 use std::{
     ffi::OsString,
@@ -11,12 +11,13 @@ use std::{
 use anyhow::{Context, anyhow};
 use clap::{Parser, error::ErrorKind};
 
-use base::tls::{Authority, Usage, covers};
+use base::tls::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, Pair, Usage, covers};
 
-/// Make an authority and certificates for members and clients.
+/// Make CAs and certificates for members and clients.
 ///
-/// Writes ca, server, peer and etcdclient, each as .crt and .key. Existing ones that are still
-/// valid for the given hosts are kept.
+/// Writes ca, peer-ca, server, peer and etcdclient, each as .crt and .key. Existing ones that are
+/// still valid for the given hosts are kept. Give members client-ca.crt as --trusted-ca-file and
+/// peer-ca.crt as --peer-trusted-ca-file.
 #[derive(Debug, Parser)]
 #[command(name = "orrery certs")]
 struct Arguments {
@@ -31,7 +32,14 @@ struct Arguments {
     /// Years for which the certificates are valid.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     years: u32,
+
+    /// Make a peer CA and a new peer certificate where an existing ca.crt also signs for peers.
+    #[arg(long)]
+    separate_peer_ca: bool,
 }
+
+const SHARED_CA: &str = "warning: one CA signs for peers and clients, so a client's certificate \
+                         can join the cluster as a voter; see --separate-peer-ca";
 
 /// `arguments` begin with the word `certs`.
 pub(crate) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
@@ -63,20 +71,34 @@ fn make(arguments: &Arguments) -> anyhow::Result<usize> {
         .mode(0o755)
         .create(out)
         .with_context(|| format!("--out {}", out.display()))?;
-    let authority = Authority::open_or_make(out, arguments.years)?;
+    let cas = CaSet::open_or_make(out, arguments.years, arguments.separate_peer_ca)?;
+    if cas.is_shared() {
+        eprintln!("{SHARED_CA}");
+    }
     let mut made = 0;
-    for (name, usage) in
-        [("server", Usage::Both), ("peer", Usage::Both), ("etcdclient", Usage::Client)]
-    {
+    for (name, usage, authority) in [
+        ("server", Usage::Both, cas.clients()),
+        ("peer", Usage::Both, cas.peers()),
+        ("etcdclient", Usage::Client, cas.clients()),
+    ] {
         // Clients are known by their name, not by where they are.
         let hosts = if usage == Usage::Client { &[] } else { arguments.hosts.as_slice() };
         let is_foreign = authority.has_signed_as_another(&out.join(format!("{name}.crt")));
-        if authority.is_new() || is_foreign || !is_there(out, name, hosts) {
+        // The user has put a peer CA of their own beside an earlier peer certificate.
+        let is_of_clients = name == "peer" && !cas.is_shared() && is_of_client_ca(out, name);
+        if authority.is_new() || is_foreign || is_of_clients || !is_there(out, name, hosts) {
             authority.issue(out, name, hosts, usage)?;
             made += 1;
         }
     }
     Ok(made)
+}
+
+fn is_of_client_ca(out: &Path, name: &str) -> bool {
+    let file = |extension: &str| out.join(format!("{name}.{extension}"));
+    let pair = Pair { cert: file("crt"), key: file("key") };
+    let is_of = |ca| pair.belongs_to(&out.join(ca), Usage::Both).is_ok();
+    is_of(CLIENT_CA_FILE) && !is_of(PEER_CA_FILE)
 }
 
 fn is_there(out: &Path, name: &str, hosts: &[String]) -> bool {
@@ -89,11 +111,11 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use base::tls::{Allowed, Files, FlagNames, Pair, Protocol, ServerTls, Trust};
+    use base::tls::{Allowed, Authority, Files, FlagNames, Protocol, ServerTls, Trust};
 
     fn arguments(out: &Path, hosts: &[&str]) -> Arguments {
         let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-        Arguments { out: out.to_owned(), hosts, years: 1 }
+        Arguments { out: out.to_owned(), hosts, years: 1, separate_peer_ca: false }
     }
 
     #[test]
@@ -112,7 +134,46 @@ mod tests {
         assert_eq!(make(&arguments(&out, &["*.m.local"])).unwrap(), 0);
         std::fs::remove_file(out.join("ca.crt")).unwrap();
         std::fs::remove_file(out.join("ca.key")).unwrap();
-        assert_eq!(make(&arguments(&out, &["*.m.local"])).unwrap(), 3);
+        assert_eq!(make(&arguments(&out, &["*.m.local"])).unwrap(), 2);
+    }
+
+    /// For `ca.crt`, `client-ca.crt` and `peer-ca.crt`: the certificates that each verifies.
+    fn trusted(out: &Path) -> [String; 3] {
+        ["ca.crt", CLIENT_CA_FILE, PEER_CA_FILE].map(|ca| {
+            let is_trusted = |name: &&str| {
+                let [cert, key] = ["crt", "key"].map(|it| out.join(format!("{name}.{it}")));
+                Pair { cert, key }.belongs_to(&out.join(ca), Usage::Client).is_ok()
+            };
+            let names = ["server", "peer", "etcdclient"].into_iter().filter(is_trusted);
+            names.collect::<Vec<_>>().join(" ")
+        })
+    }
+
+    #[test]
+    fn peers_do_not_trust_clients_and_the_old_file_name_trusts_all() {
+        let folder = TempDir::new().unwrap();
+        for _ in 0..2 {
+            make(&arguments(folder.path(), &["m1"])).unwrap();
+            assert_eq!(
+                trusted(folder.path()),
+                ["server peer etcdclient", "server etcdclient", "peer"]
+            );
+        }
+    }
+
+    #[test]
+    fn an_existing_ca_signs_for_peers_until_they_are_separated() {
+        let folder = TempDir::new().unwrap();
+        let out = folder.path();
+        let ca = Authority::open_or_make(out, 1).unwrap();
+        ca.issue(out, "peer", &["m1".to_owned()], Usage::Both).unwrap();
+        assert_eq!(make(&arguments(out, &["m1"])).unwrap(), 2);
+        assert_eq!(trusted(out), ["server peer etcdclient"; 3]);
+
+        let separate = Arguments { separate_peer_ca: true, ..arguments(out, &["m1"]) };
+        assert_eq!([make(&separate).unwrap(), make(&separate).unwrap()], [1, 0]);
+        assert_eq!(trusted(out), ["server etcdclient", "server etcdclient", "peer"]);
+        assert_eq!(std::fs::read_to_string(out.join("ca.crt")).unwrap(), ca.certificate());
     }
 
     /// As earlier releases made them with an authority of the user's own.

@@ -77,11 +77,13 @@ impl Setup {
             .status();
         assert!(made.unwrap().success(), "no certificates");
         let file = |name: &str| path_text(&dir.join(name)).to_owned();
-        for (prefix, name) in [("", "server"), ("peer-", "peer")] {
+        for (prefix, name, ca) in
+            [("", "server", "client-ca.crt"), ("peer-", "peer", "peer-ca.crt")]
+        {
             setup.flags.extend([
                 format!("--{prefix}cert-file={}", file(&format!("{name}.crt"))),
                 format!("--{prefix}key-file={}", file(&format!("{name}.key"))),
-                format!("--{prefix}trusted-ca-file={}", file("ca.crt")),
+                format!("--{prefix}trusted-ca-file={}", file(ca)),
                 format!("--{prefix}client-cert-auth"),
             ]);
         }

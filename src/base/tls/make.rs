@@ -49,11 +49,24 @@ impl Authority {
     /// # Errors
     /// Names the file that cannot be used.
     pub fn open_or_make(dir: &Path, years: u32) -> Result<Authority, Error> {
-        let files = Pair { cert: dir.join("ca.crt"), key: dir.join("ca.key") };
+        Authority::open_or_make_as(dir, "ca", "orrery authority", years)
+    }
+
+    /// The same for the files `NAME.crt` and `NAME.key`. A new one gets this common name.
+    pub(super) fn open_or_make_as(
+        dir: &Path,
+        name: &str,
+        common_name: &str,
+        years: u32,
+    ) -> Result<Authority, Error> {
+        let files =
+            Pair { cert: dir.join(format!("{name}.crt")), key: dir.join(format!("{name}.key")) };
         let is_new = !files.cert.exists() && !files.key.exists();
         if is_new {
             let key_pair = KeyPair::generate()?;
-            let certificate = authority_params(years)?.self_signed(&key_pair)?;
+            let mut params = authority_params(years)?;
+            params.distinguished_name.push(DnType::CommonName, common_name);
+            let certificate = params.self_signed(&key_pair)?;
             write(&files.key, &key_pair.serialize_pem(), 0o600)?;
             write(&files.cert, &certificate.pem(), 0o644)?;
         }
@@ -224,7 +237,6 @@ fn params(hosts: &[String], years: u32, usage: Usage) -> Result<CertificateParam
 
 fn authority_params(years: u32) -> Result<CertificateParams, Error> {
     let mut params = params(&[], years, Usage::Both)?;
-    params.distinguished_name.push(DnType::CommonName, "orrery authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.extended_key_usages = Vec::new();
@@ -232,7 +244,7 @@ fn authority_params(years: u32) -> Result<CertificateParams, Error> {
 }
 
 /// Writes a new file and renames it, so that half a file is never read.
-fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
+pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");
     let beside = PathBuf::from(beside);

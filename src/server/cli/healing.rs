@@ -43,6 +43,13 @@ pub(super) fn options(config: &Config) -> anyhow::Result<care::Options> {
         !joins || admits.by_certificate || admits.token.is_some(),
         "--join needs --peer-trusted-ca-file, with https at all peer URLs, or --join-token-file"
     );
+    if admits.by_certificate && clients_may_join(config) {
+        warn!(
+            "one CA is trusted for peers and clients, so a client's certificate can join the \
+             cluster as a voter; use a separate --peer-trusted-ca-file, or set \
+             --peer-cert-allowed-cn"
+        );
+    }
     if let Some(program) = &config.care.rebuild_source_with {
         let about = || format!("--rebuild-source-with {}", program.display());
         access(program, AccessFlags::X_OK).map_err(io::Error::from).with_context(about)?;
@@ -55,6 +62,21 @@ pub(super) fn options(config: &Config) -> anyhow::Result<care::Options> {
         flags: config.care.given.clone(),
         ..Default::default()
     })
+}
+
+/// Whether the peer listeners accept the certificates of clients.
+fn clients_may_join(config: &Config) -> bool {
+    let (tls::Source::Files(peers), tls::Source::Files(clients)) =
+        (&config.peers.tls, &config.clients.tls)
+    else {
+        return false;
+    };
+    match (&peers.trust, &clients.trust, &peers.allowed) {
+        (tls::Trust::File(one), tls::Trust::File(other), tls::Allowed::All) => {
+            tls::share_a_ca(one, other)
+        }
+        _ => false,
+    }
 }
 
 fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {

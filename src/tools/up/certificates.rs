@@ -1,13 +1,19 @@
 //! The certificates of a cluster, by the names that aks-engine's had.
 
-use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
+use std::{
+    fs::DirBuilder,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{anyhow, bail};
 
 use crate::output::{STRONG_CLIENT, State};
-use base::tls::{Authority, Pair, Usage, covers};
+use base::tls::{CaSet, PEER_CA_FILE, Pair, Usage, covers};
 
 const YEARS: u32 = 10;
+
+const PEER_PREFIX: &str = "etcdpeer";
 
 /// The group that may do everything in Kubernetes.
 const ADMINISTRATORS: &str = "system:masters";
@@ -50,14 +56,19 @@ fn wanted(state: &State) -> Vec<Wanted> {
 
 /// The name of a member's certificate.
 pub(super) fn peer(number: usize) -> String {
-    format!("etcdpeer{number}")
+    format!("{PEER_PREFIX}{number}")
+}
+
+/// The file of CAs with this name, or `ca.crt` where an earlier release made the certificates.
+pub(super) fn trusted(dir: &Path, name: &str) -> PathBuf {
+    Some(dir.join(name)).filter(|path| path.exists()).unwrap_or_else(|| dir.join("ca.crt"))
 }
 
 /// All files of certificates, to be removed.
 pub(crate) fn files(state: &State) -> Vec<String> {
     let names = wanted(state).into_iter().map(|wanted| wanted.name);
-    let names = std::iter::once("ca".to_owned()).chain(names);
-    names.flat_map(|name| [format!("{name}.crt"), format!("{name}.key")]).collect()
+    let pairs = names.flat_map(|name| [format!("{name}.crt"), format!("{name}.key")]);
+    CaSet::FILES.map(str::to_owned).into_iter().chain(pairs).collect()
 }
 
 /// Makes what is missing. What is there must belong together: changed files are refused, not
@@ -71,10 +82,11 @@ pub(super) fn make(dir: &Path, state: &State) -> anyhow::Result<()> {
 pub(super) fn extend(dir: &Path, before: &State, after: &State) -> anyhow::Result<()> {
     check(dir, &wanted(before))?;
     DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-    let authority = Authority::open_or_make(dir, YEARS)?;
+    let cas = CaSet::open_or_make(dir, YEARS, false)?;
     for Wanted { name, usage, hosts, group } in wanted(after) {
         let cert = pair(dir, &name).cert;
         if !cert.exists() || !covers(&cert, &hosts) {
+            let authority = if name.starts_with(PEER_PREFIX) { cas.peers() } else { cas.clients() };
             authority.issue_in_group(dir, &name, &hosts, usage, group)?;
         }
     }
@@ -107,7 +119,8 @@ fn check(dir: &Path, wanted: &[Wanted]) -> anyhow::Result<()> {
             let (cert, authority) = (pair.cert.display(), authority.cert.display());
             bail!("{cert} is there and {authority}, which it comes from, is not");
         }
-        let belongs = pair.belongs_to(&authority.cert, wanted.usage);
+        let ca = if wanted.name.starts_with(PEER_PREFIX) { PEER_CA_FILE } else { "ca.crt" };
+        let belongs = pair.belongs_to(&trusted(dir, ca), wanted.usage);
         belongs.map_err(|error| anyhow!("{error}; {WAY_OUT}"))?;
         if !covers(&pair.cert, &wanted.hosts) {
             let hosts = wanted.hosts.join(", ");
@@ -145,6 +158,10 @@ mod tests {
             assert!(path(&one, &name).exists(), "{name}");
         }
         assert_eq!(files(&state).len(), one.path().read_dir().unwrap().count());
+        let is_peer = |name| {
+            pair(one.path(), name).belongs_to(&path(&one, PEER_CA_FILE), Usage::Client).is_ok()
+        };
+        assert_eq!(["etcdpeer0", "etcdclient", "etcdserver"].map(is_peer), [true, false, false]);
         let before = read("etcdclient.crt");
         make(one.path(), &state).unwrap();
         assert_eq!(read("etcdclient.crt"), before);

@@ -195,6 +195,7 @@ fn member_arguments(output: &Output, state: &State, at: usize) -> Vec<OsString> 
     let cluster_state = if state.is_joining(&seat.name) { "existing" } else { "new" };
     let peer = certificates::peer(state.certificate(at));
     let file = |name: String| output.path(&name).into_os_string();
+    let trusted = |name| certificates::trusted(output.dir(), name).into_os_string();
     let own_data = output.path(output::DATA).join(&seat.name);
     let MemberPorts { client, peer: peers } = state.ports.members[at];
     let listen = |port: u16| format!("https://{}:{port}", state.address()).into();
@@ -210,11 +211,11 @@ fn member_arguments(output: &Output, state: &State, at: usize) -> Vec<OsString> 
         ("--initial-cluster-token", state.deployment.clone().into()),
         ("--cert-file", file("etcdserver.crt".to_owned())),
         ("--key-file", file("etcdserver.key".to_owned())),
-        ("--trusted-ca-file", file("ca.crt".to_owned())),
+        ("--trusted-ca-file", trusted(base::tls::CLIENT_CA_FILE)),
         ("--client-cert-auth", "true".into()),
         ("--peer-cert-file", file(format!("{peer}.crt"))),
         ("--peer-key-file", file(format!("{peer}.key"))),
-        ("--peer-trusted-ca-file", file("ca.crt".to_owned())),
+        ("--peer-trusted-ca-file", trusted(base::tls::PEER_CA_FILE)),
         ("--peer-client-cert-auth", "true".into()),
         ("--log-outputs", "stderr".into()),
     ];

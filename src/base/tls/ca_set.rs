@@ -1,0 +1,92 @@
+//! The CAs in a directory of certificates: one for servers and clients, and another for peers.
+//!
+//! Any certificate that the peer listeners trust may join the cluster as a voter, so a client's
+//! must not be among those.
+//!
+//! | file | holds |
+//! | --- | --- |
+//! | `ca.crt` | the client CA, whose key is `ca.key`; then a peer CA that was made with it |
+//! | `client-ca.crt` | `ca.crt` without the peer CA |
+//! | `peer-ca.crt` | the peer CA, whose key is `peer-ca.key`; without one, a link to `ca.crt` |
+//!
+//! So a script that names `ca.crt` for both listeners keeps working.
+
+use std::{fs, os::unix::fs::symlink, path::Path};
+
+use super::{Authority, Error, make::write, read};
+
+/// The file for `--trusted-ca-file`.
+pub const CLIENT_CA_FILE: &str = "client-ca.crt";
+
+/// The file for `--peer-trusted-ca-file`.
+pub const PEER_CA_FILE: &str = "peer-ca.crt";
+
+const CA_FILE: &str = "ca.crt";
+
+/// Signs the certificates of one cluster.
+pub struct CaSet {
+    clients: Authority,
+    peers: Option<Authority>,
+}
+
+impl CaSet {
+    /// All files that [`CaSet::open_or_make`] may create.
+    pub const FILES: [&str; 5] = [CA_FILE, "ca.key", CLIENT_CA_FILE, PEER_CA_FILE, "peer-ca.key"];
+
+    /// Opens the CAs of a directory, or makes both if it has no `ca.crt`. An existing `ca.crt` is
+    /// never changed, and goes on signing for peers unless there is a peer CA or `separate` is set.
+    ///
+    /// # Errors
+    /// Names the file that cannot be used.
+    pub fn open_or_make(dir: &Path, years: u32, separate: bool) -> Result<CaSet, Error> {
+        let clients = Authority::open_or_make(dir, years)?;
+        let path = dir.join(PEER_CA_FILE);
+        let failed = |error| Error::Write { path: path.clone(), error };
+        // A copy of the directory may have turned the link into a file.
+        let is_shared = !dir.join("peer-ca.key").exists()
+            && (!path.exists() || share_a_ca(&path, &dir.join(CA_FILE)));
+        let peers = if is_shared && !separate && !clients.is_new() {
+            if !path.exists() {
+                symlink(CA_FILE, &path).map_err(failed)?;
+            }
+            None
+        } else {
+            if is_shared && path.exists() {
+                fs::remove_file(&path).map_err(failed)?;
+            }
+            Some(Authority::open_or_make_as(dir, "peer-ca", "orrery peer CA", years)?)
+        };
+        let of_peers = peers.as_ref().map(Authority::certificate);
+        if let Some(of_peers) = of_peers.filter(|_| clients.is_new()) {
+            write(&dir.join(CA_FILE), &[clients.certificate(), of_peers].concat(), 0o644)?;
+        }
+        let all = clients.certificate();
+        let of_clients = of_peers.map(|it| all.replace(it, "")).filter(|it| !it.trim().is_empty());
+        let (of_clients, path) = (of_clients.as_deref().unwrap_or(all), dir.join(CLIENT_CA_FILE));
+        if fs::read_to_string(&path).ok().as_deref() != Some(of_clients) {
+            write(&path, of_clients, 0o644)?;
+        }
+        Ok(CaSet { clients, peers })
+    }
+
+    /// Signs for servers and clients.
+    pub fn clients(&self) -> &Authority {
+        &self.clients
+    }
+
+    /// Signs for peers.
+    pub fn peers(&self) -> &Authority {
+        self.peers.as_ref().unwrap_or(&self.clients)
+    }
+
+    /// Whether one CA signs for both.
+    pub fn is_shared(&self) -> bool {
+        self.peers.is_none()
+    }
+}
+
+/// Whether two files of trusted CAs have one in common; `false` if either can't be read.
+pub fn share_a_ca(one: &Path, other: &Path) -> bool {
+    let [one, other] = [one, other].map(|path| read::authorities("", path).unwrap_or_default());
+    one.iter().any(|ca| other.iter().any(|other| other.der == ca.der))
+}

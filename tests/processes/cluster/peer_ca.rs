@@ -1,0 +1,33 @@
+//! With the CAs of `orrery certs`, a client's certificate does not open the peer port.
+
+use std::{path::Path, process::Command};
+
+use testkit::members::Setup;
+
+const WARNING: &str = "one CA is trusted for peers and clients";
+
+/// Whether a TLS connection with this certificate gets an answer at a peer URL.
+fn is_admitted(url: &str, certificates: &Path, name: &str) -> bool {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--max-time", "20", "--cacert", "ca.crt", &format!("{url}/version")]);
+    curl.args(["--cert", &format!("{name}.crt"), "--key", &format!("{name}.key")]);
+    curl.current_dir(certificates).output().unwrap().status.success()
+}
+
+#[tokio::test]
+async fn only_a_member_that_trusts_one_file_for_both_admits_clients_as_peers_and_it_warns() {
+    for is_shared in [false, true] {
+        let mut setup = Setup::secure(1);
+        let certificates = setup.certificates().unwrap();
+        if is_shared {
+            for flag in &mut setup.flags {
+                *flag =
+                    flag.replace("/peer-ca.crt", "/ca.crt").replace("/client-ca.crt", "/ca.crt");
+            }
+        }
+        let cluster = setup.start().await;
+        assert!(is_admitted(&cluster.peer_url(0), &certificates, "peer"));
+        assert_eq!(is_admitted(&cluster.peer_url(0), &certificates, "etcdclient"), is_shared);
+        assert_eq!(cluster.log(0).contains(WARNING), is_shared);
+    }
+}
