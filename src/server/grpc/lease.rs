@@ -158,11 +158,17 @@ impl Lease {
         if !self.credentials.is_enabled()? {
             return Ok(());
         }
-        let view = self.reader.view(Freshness::Linearizable).await?;
         let may = |judge: Judge<'_>| {
             judge.user()?;
             judge.lease_keys(id, Access::Write)
         };
+        // As in etcd, a member whose applying stalls decides by the permissions that it has.
+        let view = self.reader.view_unless_stalled().await?;
+        if self.credentials.check(who, &view, may).await.is_ok() {
+            return Ok(());
+        }
+        // The permission may have been granted by an entry that was not applied yet.
+        let view = self.reader.view(Freshness::Linearizable).await?;
         self.credentials.check(who, &view, may).await
     }
 

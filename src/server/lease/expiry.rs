@@ -152,6 +152,13 @@ impl ExpiryQueue {
         }
     }
 
+    /// A checkpoint that gives a lease its full time is committed, and no later one is proposed.
+    pub fn full_time_committed(&mut self, id: LeaseId) {
+        if let Some(timer) = self.timers.get_mut(&id) {
+            (timer.lease.remaining_secs, timer.telling) = (None, false);
+        }
+    }
+
     /// Whether other members may believe that less than the full time is left, or may come to
     /// believe it by a checkpoint on its way. A later checkpoint corrects that.
     pub fn is_short(&self, id: LeaseId) -> bool {

@@ -3,11 +3,16 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 
 use super::terms::Terms;
+
+/// Time after which a wait for an entry counts as a stall. Far below the shortest lease, and far
+/// above the time that an ordinary batch takes.
+const STALL_MIN: Duration = Duration::from_millis(50);
 
 /// How far this member has applied the log, and the waits for it to go further.
 ///
@@ -49,11 +54,29 @@ impl Applied {
             let (sender, waiter) = oneshot::channel();
             // Without its sender the wait ends at once.
             if !progress.closed {
-                progress.waiters.entry(index).or_default().push(sender);
+                let waiters = progress.waiters.entry(index).or_default();
+                // During a stall, callers give up and others come. Amortised by the growth.
+                if waiters.len() == waiters.capacity() {
+                    waiters.retain(|waiter| !waiter.is_closed());
+                    waiters.reserve(waiters.len());
+                }
+                waiters.push(sender);
             }
             waiter
         };
         waiter.await
+    }
+
+    /// As [`Applied::wait`], for callers that can do without the entry. Returns false if applying
+    /// it takes so long that it counts as stalled.
+    ///
+    /// # Errors
+    /// The member is stopping.
+    pub async fn wait_unless_stalled(&self, index: u64) -> Result<bool, oneshot::error::RecvError> {
+        match timeout(STALL_MIN, self.wait(index)).await {
+            Ok(applied) => applied.map(|()| true),
+            Err(_) => Ok(false),
+        }
     }
 
     pub(crate) fn advance(&self, index: u64) {

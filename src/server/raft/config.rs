@@ -48,6 +48,9 @@ pub(crate) fn openraft_config(
         max_append_entries: Some(4096),
         // Replicate as soon as entries are in the log, in parallel with our own fsync.
         broadcast_submitted_on_append: Some(true),
+        // One place for each commit that waits to be applied. When they are taken, openraft's core
+        // waits too, and with it heartbeats and lease renewals. Memory is allocated on demand.
+        state_machine_channel_size: Some(1 << 24),
         // Only a hint: the transport has progress timeouts of its own.
         install_snapshot_timeout: 60_000,
         // An attempt at a member that is not connected costs nothing; a member that has come back

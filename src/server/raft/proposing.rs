@@ -51,9 +51,24 @@ impl Raft {
         fates
     }
 
-    /// The same if this member leads in `term`; in any other term the commands enter no log. They
-    /// are in openraft's hands when this returns, so whatever is submitted afterwards comes later
-    /// in the log. The returned future has their fates.
+    /// Proposes one command if this member leads in `term`. Returns its index as soon as it is
+    /// committed, which may be long before it is applied.
+    pub(crate) async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
+        let (responder, committed, result) = ProgressResponder::new();
+        let open = self.open().await;
+        let write = open.write(EncodedCommand { bytes: command, trace: None });
+        let write = write.with_leader(LeaderId::new(term, self.0.id.0)).responder(responder);
+        write.await.map_err(|_| ProposeError::NotLeader)?;
+        let run = open.leave();
+        match committed.await {
+            Ok(id) => Ok(id.index()),
+            Err(_) => Err(fate(result.await.ok(), &run).err().unwrap_or(ProposeError::Unknown)),
+        }
+    }
+
+    /// As [`Raft::propose`] if this member leads in `term`; in any other term the commands enter
+    /// no log. They are in openraft's hands when this returns, so whatever is submitted afterwards
+    /// comes later in the log. The returned future has their fates.
     pub(crate) async fn submit(
         &self,
         term: u64,

@@ -5,12 +5,16 @@
 //! members believe changes by one command at a time, so that a checkpoint and the command that
 //! takes it back stand in the log in the order in which they were decided.
 //!
+//! Renewals do not depend on applying: see [`unapplied`].
+//!
 //! Deadlines are in this process's monotonic time and never leave it. Other members know the
 //! granted time and the last checkpoint, so after a change of leader a lease lives as long as its
 //! last checkpoint said, and one election timeout longer.
 
+mod timers;
+mod unapplied;
+
 use std::{
-    collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -22,10 +26,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use self::{timers::Timers, unapplied::Unapplied};
 use crate::{
     cluster::Members,
     connection::Connections,
-    lease::{self, ExpiryQueue, Lease, Pace, Renewal},
+    lease::{self, ExpiryQueue, Lease, Pace},
     node::requests::leases::NOT_YET,
     raft::{ProposeError, Raft},
     state_machine::known_to_every_release,
@@ -42,13 +47,6 @@ use base::{
 /// Leases revoked with one batch of proposals; the rest follows at the next turn.
 const REVOKE_MAX: usize = 1000;
 
-/// How often all leases are looked through for checkpoints. A leader that dies within this and a
-/// second has told no other member of the time that it counted.
-const CHECKPOINT_TURN: Duration = Duration::from_millis(500);
-
-/// Leases in one checkpoint command.
-const CHECKPOINT_MAX: usize = 1000;
-
 /// How often to check whether there is something to tell when no renewal asks for it.
 const TELLING_TURN: Duration = Duration::from_millis(100);
 
@@ -63,90 +61,7 @@ pub(crate) struct LeaseKeeper {
     asked: Arc<Notify>,
     /// Changes each time that they have been told, or can't be.
     told: watch::Sender<()>,
-}
-
-/// Exists while this member leads.
-struct Timers {
-    queue: ExpiryQueue,
-    /// Term in which this member leads; timers of another term are of no use.
-    term: u64,
-    /// When all leases were last looked through for checkpoints.
-    scanned: std::time::Instant,
-    /// Leases to be renewed of which other members may believe that less is left.
-    short: BTreeSet<LeaseId>,
-    pace: Pace,
-    /// Extra time that leases get after a time without a leader.
-    extension: Duration,
-    /// Extra time that the next leader gives them, at least.
-    next_extension: Duration,
-    /// This member was cut off from its quorum, so no lease could be renewed.
-    interrupted: bool,
-}
-
-impl Timers {
-    fn new(term: u64, extension: Duration, now: std::time::Instant) -> Timers {
-        Timers {
-            queue: ExpiryQueue::default(),
-            term,
-            scanned: now,
-            short: BTreeSet::new(),
-            pace: Pace::Steady,
-            extension,
-            next_extension: extension,
-            interrupted: false,
-        }
-    }
-
-    /// These timers, if this member leads in their term.
-    fn in_force(&mut self, leads_in: Option<u64>, now: std::time::Instant) -> Option<&mut Timers> {
-        if leads_in != Some(self.term) {
-            return None;
-        }
-        if std::mem::take(&mut self.interrupted) {
-            self.queue.resume(now, self.extension);
-        }
-        Some(self)
-    }
-
-    /// Gives a lease its full time again. `None` while other members may believe that less is left:
-    /// the lease is then noted, so that they are told.
-    fn renew(&mut self, id: LeaseId, now: std::time::Instant) -> Option<Renewal> {
-        let renewal = self.queue.renew(id, now);
-        fail::fail_point!("renewed-untold", |_| Some(renewal));
-        let is_short = matches!(renewal, Renewal::Renewed { .. }) && self.queue.is_short(id);
-        if is_short {
-            self.short.insert(id);
-        }
-        (!is_short).then_some(renewal)
-    }
-
-    /// What other members should be told now: 0 seconds stand for the full time.
-    fn news(&mut self, now: std::time::Instant) -> Vec<(LeaseId, i64)> {
-        let mut news = Vec::new();
-        while news.len() < CHECKPOINT_MAX
-            && let Some(id) = self.short.pop_first()
-        {
-            news.push((id, 0));
-        }
-        let checkpoints = self.checkpoints(now, CHECKPOINT_MAX - news.len());
-        checkpoints.iter().for_each(|(id, _)| self.queue.telling(*id));
-        news.extend(checkpoints);
-        news
-    }
-
-    /// What is worth a checkpoint now. Looks through all leases, so not at every turn.
-    fn checkpoints(&mut self, now: std::time::Instant, max: usize) -> Vec<(LeaseId, i64)> {
-        let is_due = now.duration_since(self.scanned) >= CHECKPOINT_TURN;
-        if max == 0 || !is_due && self.pace == Pace::Steady {
-            return Vec::new();
-        }
-        let checkpoints: Vec<_> =
-            self.queue.checkpoints(now, (self.pace, self.next_extension)).take(max).collect();
-        if checkpoints.len() < max {
-            self.scanned = now;
-        }
-        checkpoints
-    }
+    unapplied: Arc<tokio::sync::Mutex<Unapplied>>,
 }
 
 impl LeaseKeeper {
@@ -156,7 +71,7 @@ impl LeaseKeeper {
         connections: watch::Receiver<Arc<Connections>>,
     ) -> LeaseKeeper {
         let (timers, asked, told) = (Arc::default(), Arc::default(), watch::Sender::default());
-        LeaseKeeper { raft, members, connections, timers, asked, told }
+        LeaseKeeper { raft, members, connections, timers, asked, told, unapplied: Arc::default() }
     }
 
     /// Told by the apply thread what happened to the lease table, in order.
@@ -244,19 +159,34 @@ impl LeaseKeeper {
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
         // A deposed leader must not give a lease more time than the new one does.
         let asked = Instant::now().into_std();
-        self.catch_up().await?;
+        let index = self.raft.read_index(None).await.ok()?;
+        let applied = self.raft.applied();
+        if applied.index() < index {
+            // A lease must not expire while its renewal waits.
+            self.timers(|timers, now| {
+                let ids = ids.iter().filter_map(|id| LeaseId::from_wire(*id));
+                for id in ids {
+                    timers.queue.renew(id, now);
+                }
+            });
+        }
+        let unapplied = match applied.wait_unless_stalled(index).await.ok()? {
+            true => None,
+            false => {
+                // Without timers the index may be that of an entry that is not committed yet.
+                self.timers(|_, _| ())?;
+                let mut unapplied = self.unapplied.lock().await;
+                unapplied.read_to(&self.raft, index).await.ok()?;
+                Some(unapplied)
+            }
+        };
         let ttls: Vec<i64> = self.timers(|timers, now| {
             // A member that has taken over since this one was asked gives every lease this much
             // more time.
             let in_time = now.duration_since(asked) < timers.next_extension;
-            let renew = |id: &i64| {
-                let id = LeaseId::from_wire(*id);
-                match id.map_or(Some(Renewal::Unknown), |id| timers.renew(id, now)) {
-                    Some(Renewal::Renewed { ttl_secs }) => ttl_secs,
-                    // An expired lease stays expired, even if its revocation is not applied yet.
-                    Some(Renewal::Expired | Renewal::Unknown) => 0,
-                    None => NOT_YET,
-                }
+            let renew = |id: &i64| match LeaseId::from_wire(*id) {
+                Some(id) => timers.answer(id, now, unapplied.as_deref()),
+                None => 0,
             };
             in_time.then(|| ids.iter().map(renew).collect())
         })??;
@@ -319,21 +249,32 @@ impl LeaseKeeper {
     /// Tells other members how much is left of leases, as far as they should know. True asks for
     /// another turn at once. One call at a time: see the module.
     pub(crate) async fn tell(&self) -> bool {
-        let news = self.timers(|timers, now| timers.news(now)).unwrap_or_default();
-        if news.is_empty() {
-            return false;
-        }
+        let applied = self.raft.applied().index();
+        let news = self.timers(|timers, now| (timers.term, timers.news(now, applied)));
+        let Some((term, news)) = news.filter(|(_, news)| !news.is_empty()) else { return false };
         let checkpoint =
             |(id, left): &(LeaseId, i64)| LeaseCheckpoint { id: id.get(), remaining_ttl: *left };
         let checkpoints = news.iter().map(checkpoint).collect();
         let command = encode(Operation::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }));
-        let fates = self.raft.propose(vec![command], Vec::new()).await;
-        if fates.first() == Some(&Err(ProposeError::NotLeader)) {
-            let checkpoints = news.iter().filter(|(_, left)| *left > 0);
-            self.take_back(checkpoints.map(|(id, _)| *id), ExpiryQueue::untold);
+        let committed = self.raft.commit(term, command).await;
+        match committed {
+            Ok(index) => {
+                // The next leader applies it before it starts its timers.
+                if let Some(timers) = self.lock().as_mut().filter(|timers| timers.term == term) {
+                    timers.last_checkpoint = index;
+                    let full = news.iter().filter(|(_, left)| *left == 0);
+                    full.for_each(|(id, _)| timers.queue.full_time_committed(*id));
+                }
+                let _ = self.raft.applied().wait_unless_stalled(index).await;
+            }
+            Err(ProposeError::NotLeader) => {
+                let checkpoints = news.iter().filter(|(_, left)| *left > 0);
+                self.take_back(checkpoints.map(|(id, _)| *id), ExpiryQueue::untold);
+            }
+            Err(ProposeError::Unknown | ProposeError::Untold) => {}
         }
         self.told.send_replace(());
-        fates.iter().all(Result::is_ok)
+        committed.is_ok()
     }
 
     /// Returns when there may be something to tell.
@@ -387,30 +328,4 @@ fn count(change: &lease::Change) {
 /// A command of this member's own: no caller has asked for it or waits for its reply.
 fn encode(operation: Operation) -> Bytes {
     known_to_every_release(operation).encode_to_vec().into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn timers_count_only_while_this_member_leads_in_their_term() {
-        let start = std::time::Instant::now();
-        let lease =
-            Lease { id: LeaseId::from_wire(1).unwrap(), ttl_secs: 10, remaining_secs: None };
-        let mut timers = Timers::new(3, Duration::from_secs(1), start);
-        timers.queue.grant(lease, start);
-        assert!(timers.in_force(None, start).is_none());
-        assert!(timers.in_force(Some(4), start).is_none());
-
-        let due = |timers: &mut Timers, secs| {
-            let now = start + Duration::from_secs(secs);
-            timers.in_force(Some(3), now).map(|timers| timers.queue.due(now).count())
-        };
-        assert_eq!(due(&mut timers, 9), Some(0));
-        timers.interrupted = true;
-        assert_eq!(due(&mut timers, 30), Some(0), "nobody could renew it");
-        assert_eq!(due(&mut timers, 40), Some(0));
-        assert_eq!(due(&mut timers, 41), Some(1));
-    }
 }

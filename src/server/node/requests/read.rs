@@ -95,8 +95,19 @@ impl Reader {
         Ok(View::new(self.storage.snapshot())?)
     }
 
-    /// The same, with the view's age, and within `patience` if that is shorter than the time that
-    /// a request may take anyway.
+    /// A linearizable view, unless applying stalls: then the newest view that there is.
+    ///
+    /// # Errors
+    /// No leader could be asked in time, or the store can't be read.
+    pub async fn view_unless_stalled(&self) -> Result<View, Error> {
+        let deadline = Instant::now() + self.raft.with_elections(self.timeout);
+        let index = self.read_index(deadline).await?;
+        self.raft.applied().wait_unless_stalled(index).await.map_err(|_| Error::Stopped)?;
+        Ok(View::new(self.storage.snapshot())?)
+    }
+
+    /// As [`Reader::view`], with the view's age, and within `patience` if that is shorter than the
+    /// time that a request may take anyway.
     ///
     /// # Errors
     /// This member did not become fresh enough in time, or the store can't be read.

@@ -1,0 +1,132 @@
+//! What the entries that are committed, but not yet applied by the leader, may do to leases.
+//!
+//! Applying can stall for longer than a lease lives: during a large deletion, on a slow disk, or in
+//! a RocksDB write stall. The leader still answers renewals then. Another member may already have
+//! acknowledged a revocation, so the leader reads the unapplied entries from its log.
+
+use std::{collections::BTreeMap, io, ops::Range};
+
+use prost::Message;
+
+use crate::{raft::Raft, storage::off_thread};
+use base::{
+    log::EntryKind,
+    proto::command::{Command, command::Operation},
+    types::LeaseId,
+};
+
+/// Bytes of entries that are read from the log at a time.
+const READ_BYTES_MAX: usize = 4 << 20;
+
+/// The leases that an entry may end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ends {
+    One(LeaseId),
+    Any,
+}
+
+/// The committed entries that may end leases. Each entry is read once.
+#[derive(Debug, Default)]
+pub(super) struct Unapplied {
+    /// Index of the last entry that was read, or that was applied before it had to be.
+    read: u64,
+    /// For each lease, the index of its last revocation.
+    revoked: BTreeMap<LeaseId, u64>,
+    /// Index of the last entry that may end any lease; 0 if there is none.
+    ends_any: u64,
+}
+
+impl Unapplied {
+    /// Reads the entries up to `committed`, and forgets those that have been applied. Cancel safe.
+    ///
+    /// # Errors
+    /// The log can't be read, or does not have all of these entries.
+    pub(super) async fn read_to(&mut self, raft: &Raft, committed: u64) -> io::Result<()> {
+        self.forget_to(raft.applied().index());
+        while self.read < committed {
+            let (raft, range) = (raft.clone(), self.read + 1..committed + 1);
+            let (last, found) = off_thread(move || read(&raft, range)).await?;
+            self.add(last, &found);
+        }
+        Ok(())
+    }
+
+    /// Whether an entry that was read may end the lease.
+    pub(super) fn may_end(&self, id: LeaseId) -> bool {
+        self.ends_any > 0 || self.revoked.contains_key(&id)
+    }
+
+    fn add(&mut self, last: u64, found: &[(u64, Ends)]) {
+        for (index, ends) in found {
+            match ends {
+                Ends::One(id) => drop(self.revoked.insert(*id, *index)),
+                Ends::Any => self.ends_any = *index,
+            }
+        }
+        self.read = last;
+    }
+
+    fn forget_to(&mut self, applied: u64) {
+        self.read = self.read.max(applied);
+        self.revoked.retain(|_, index| *index > applied);
+        if self.ends_any <= applied {
+            self.ends_any = 0;
+        }
+    }
+}
+
+/// Reads the start of a range. Returns the last index read, and the entries that may end leases.
+fn read(raft: &Raft, range: Range<u64>) -> io::Result<(u64, Vec<(u64, Ends)>)> {
+    let entries = raft.log().entries(range.clone(), READ_BYTES_MAX)?;
+    let last = match (entries.first(), entries.last()) {
+        (Some(first), Some(last)) if first.id.index == range.start => last.id.index,
+        _ => return Err(io::Error::other(format!("the log has no entry {}", range.start))),
+    };
+    let commands = entries.into_iter().filter(|entry| entry.kind == EntryKind::Command);
+    let found = commands.filter_map(|entry| {
+        let operation = Command::decode(entry.payload).ok().and_then(|command| command.operation);
+        Some((entry.id.index, operation.as_ref().map_or(Some(Ends::Any), ends)?))
+    });
+    Ok((last, found.collect()))
+}
+
+/// Lists every command, so that a new one does not compile without a decision here.
+fn ends(operation: &Operation) -> Option<Ends> {
+    use Operation as O;
+    match operation {
+        O::LeaseRevoke(revoke) => LeaseId::from_wire(revoke.id).map(Ends::One),
+        // These replace leases, or pass their timers to another cluster.
+        O::Mirror(_) | O::StageSet(_) | O::ConnectionRemove(_) | O::ForceNewCluster(_) => {
+            Some(Ends::Any)
+        }
+        O::Put(_) | O::DeleteRange(_) | O::Txn(_) | O::Compact(_) | O::Alarm(_) => None,
+        O::LeaseGrant(_) | O::LeaseCheckpoint(_) => None,
+        O::Bootstrap(_) | O::MemberAdd(_) | O::MemberRemove(_) => None,
+        O::MemberUpdate(_) | O::MemberPromote(_) | O::MemberPublish(_) => None,
+        O::AuthEnable(_) | O::AuthDisable(_) | O::Authenticate(_) => None,
+        O::UserAdd(_) | O::UserDelete(_) | O::UserChangePassword(_) => None,
+        O::UserGrantRole(_) | O::UserRevokeRole(_) | O::RoleAdd(_) | O::RoleDelete(_) => None,
+        O::RoleGrantPermission(_) | O::RoleRevokePermission(_) => None,
+        O::ClusterVersionSet(_) | O::DowngradeSet(_) | O::FormatSet(_) => None,
+        O::AccountSet(_) | O::TimingSet(_) | O::ConnectionSet(_) | O::BudgetsSet(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_counts_until_it_is_applied() {
+        let [one, two] = [1, 2].map(|id| LeaseId::from_wire(id).unwrap());
+        let mut unapplied = Unapplied::default();
+        unapplied.add(9, &[(4, Ends::One(one)), (5, Ends::Any), (7, Ends::One(one))]);
+        let mut after = |applied| {
+            unapplied.forget_to(applied);
+            [one, two].map(|id| unapplied.may_end(id))
+        };
+        assert_eq!(after(4), [true, true]);
+        assert_eq!(after(5), [true, false]);
+        assert_eq!(after(7), [false, false]);
+    }
+}
