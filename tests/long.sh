@@ -26,6 +26,7 @@ run fuzz SECONDS_EACH=60
 if command -v go >/dev/null; then
     run etcd-suite
     run interop-older
+    run many-leases
     run kubernetes
     run jetcd
     run clients

@@ -35,7 +35,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
 	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
-.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-check go-helpers interop interop-older clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-check go-helpers interop interop-older many-leases clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 peers: ## build the etcd to compare with (a minute; then cached)
@@ -55,6 +55,10 @@ interop: ## Go clientv3 and etcdctl against the server, and moves from and to et
 
 interop-older: ## connecting, moving and adopting with etcd 3.4, 3.5 and 3.6 as the source
 	peers=$(PEERS) && tests/interop/older.sh $(TESTED_BIN) $$peers 20
+
+many-leases: ## 100,000 leases and 100,000 watches on one connection, over a leader's loss
+	peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tests/interop && ORRERY_MANY=100000 \
+		ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -v -timeout 20m -run ManyLeasesAndWatches .
 
 clients: ## Go, Python, Node and Java clients by every form of endpoint, beside etcd (CLIENTS=go ...)
 	peers=$(PEERS) && tests/clients/run.sh $(TESTED_BIN) $$peers $(CLIENTS)

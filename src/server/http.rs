@@ -8,6 +8,7 @@ mod debug;
 mod exposition;
 mod gateway;
 mod gathered;
+mod go_away;
 mod gzip;
 mod health;
 mod metrics;

@@ -5,6 +5,7 @@ mod deadline;
 mod frames;
 mod operations;
 mod packed;
+mod read_ahead;
 mod request;
 mod response;
 mod short;
@@ -167,7 +168,10 @@ impl Gate {
     ) -> Response {
         let method = &method::ALL[position];
         let limit = self.settings.message_bytes_max();
-        let request = request.map(|body| {
+        let request = request.map(|mut body| {
+            if method.kind == method::Kind::BidiStream {
+                body = axum::body::Body::new(read_ahead::ReadAhead::new(body));
+            }
             axum::body::Body::new(request::Limited::new(body, limit, &self.metrics, position))
         });
         let mut request = encoding.unpacked(request, limit);

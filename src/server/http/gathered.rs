@@ -8,12 +8,15 @@
 
 use std::{
     io::{self, IoSlice},
+    net::SocketAddr,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::go_away::LastWrite;
 
 /// Most bytes that are kept: what the kernel handles as one packet.
 const GATHERED_BYTES_MAX: usize = 64 << 10;
@@ -27,11 +30,13 @@ pub(super) struct Gathered<S> {
     is_http2: Option<bool>,
     /// The last write was of data, and there has been no flush since.
     may_go_on: bool,
+    last_write: LastWrite,
 }
 
 impl<S: AsyncWrite + Unpin> Gathered<S> {
-    pub(super) fn new(socket: S) -> Gathered<S> {
-        Gathered { socket, kept: BytesMut::new(), is_http2: None, may_go_on: false }
+    pub(super) fn new(socket: S, client: Option<SocketAddr>) -> Gathered<S> {
+        let last_write = LastWrite::new(client);
+        Gathered { socket, kept: BytesMut::new(), is_http2: None, may_go_on: false, last_write }
     }
 
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -60,6 +65,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
             ready!(this.poll_drain(context))?;
         }
         let is_data = this.is_http2 == Some(true) && parts.len() > 1;
+        if let ([frames], Some(true)) = (parts, this.is_http2) {
+            this.last_write.set(frames);
+        }
         this.may_go_on = is_data && bytes <= GATHERED_BYTES_MAX;
         if this.kept.is_empty() && !this.may_go_on {
             return Pin::new(&mut this.socket).poll_write_vectored(context, parts);
@@ -92,6 +100,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.last_write.log_limit();
         ready!(self.poll_drain(context))?;
         Pin::new(&mut self.socket).poll_shutdown(context)
     }
@@ -128,7 +137,7 @@ mod tests {
     #[tokio::test]
     async fn data_waits_for_the_next_flush_or_other_frame_and_is_bounded() {
         let (socket, mut client) = duplex(1 << 20);
-        let mut socket = Gathered::new(socket);
+        let mut socket = Gathered::new(socket, None);
         data(&mut socket, &[0], 99).await;
         data(&mut socket, &[0], 99).await;
         assert_eq!(arrived(&mut client), 0);
@@ -150,7 +159,7 @@ mod tests {
     #[tokio::test]
     async fn http1_is_written_at_once() {
         let (socket, mut client) = duplex(1 << 20);
-        data(&mut Gathered::new(socket), b"HTTP", 96).await;
+        data(&mut Gathered::new(socket, None), b"HTTP", 96).await;
         assert_eq!(arrived(&mut client), 100);
     }
 }

@@ -36,6 +36,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     calls::{Calls, Started},
     gathered::Gathered,
+    go_away::LIMIT_EXCEEDED,
     places::{Place, Places},
     socket::Held,
     unread::ReadToEnd,
@@ -342,7 +343,7 @@ impl Server {
         let started = Started::default();
         let builder = protocols(self.settings, started.clone());
         let mut calls = Calls::new(started);
-        let socket = TokioIo::new(Gathered::new(socket.with_authorities()));
+        let socket = TokioIo::new(Gathered::new(socket.with_authorities(), from));
         let connection = builder.serve_connection_with_upgrades(socket, visitor);
         let mut connection = std::pin::pin!(connection);
         let outcome = tokio::select! {
@@ -364,7 +365,11 @@ impl Server {
                 finished.unwrap_or(Ok(()))
             }
         };
-        if let Err(error) = outcome {
+        let Err(error) = outcome else { return };
+        if error.downcast_ref().is_some_and(hyper::Error::is_parse_too_large) {
+            let remote_addr = from.map(|from| from.to_string()).unwrap_or_default();
+            tracing::warn!(remote_addr, limit = "header_too_large", "{LIMIT_EXCEEDED}");
+        } else {
             tracing::debug!(error, "a connection ended with an error");
         }
     }

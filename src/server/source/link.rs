@@ -44,6 +44,10 @@ const PING_PAUSE: Duration = Duration::from_secs(6);
 /// Bytes of one call that may be under way: 80 MB a second at a round trip of 200 ms.
 const WINDOW_BYTES: u32 = 16 << 20;
 
+/// The most that HTTP/2 allows. h2 closes a connection whose unread small frames, counted at up to
+/// 256 bytes each, exceed half of this; a source sends one for each watch event.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+
 /// What etcd says to a caller that has to log in again.
 const LOGGED_OUT: [&str; 3] =
     ["invalid auth token", "user name is empty", "revision of auth store is old"];
@@ -91,7 +95,7 @@ impl Link {
             .http2_keep_alive_interval(PING_PAUSE)
             .keep_alive_timeout(PING_PAUSE)
             .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(2 * WINDOW_BYTES);
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let certificate_end = Arc::new(AtomicI64::new(0));
         let shared = (dialler.clone(), url.clone(), certificate_end.clone());
         let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {

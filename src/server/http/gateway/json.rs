@@ -1,6 +1,7 @@
 //! Messages as JSON and back, by the rules of protojson with the options that etcd sets: fields
 //! have their names from the `.proto` file, defaults are left out, unknown fields are ignored.
 
+use bytes::BytesMut;
 use prost_reflect::{
     DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions, prost::Message,
 };
@@ -81,7 +82,7 @@ impl Serialize for Json {
 /// Splits a stream of bytes into the JSON objects that it holds, whatever stands between them.
 #[derive(Default)]
 pub(super) struct Objects {
-    buffer: Vec<u8>,
+    buffer: BytesMut,
     /// Bytes of the buffer that have been scanned.
     seen: usize,
     depth: usize,
@@ -111,12 +112,11 @@ impl Objects {
                 (false, b'}' | b']') if self.depth > 1 => self.depth -= 1,
                 (false, b'}') if self.depth == 1 => {
                     self.depth = 0;
-                    let rest = self.buffer.split_off(self.seen);
-                    self.seen = 0;
-                    return Some(std::mem::replace(&mut self.buffer, rest));
+                    return Some(self.buffer.split_to(std::mem::take(&mut self.seen)).to_vec());
                 }
                 (false, byte) if self.depth == 0 && !byte.is_ascii_whitespace() => {
-                    return Some(std::mem::take(&mut self.buffer));
+                    self.seen = 0;
+                    return Some(std::mem::take(&mut self.buffer).to_vec());
                 }
                 _ => {}
             }

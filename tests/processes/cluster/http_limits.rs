@@ -1,0 +1,34 @@
+//! A connection that is closed for exceeding a limit of HTTP is logged with the limit's name.
+
+use tokio::{
+    io::AsyncWriteExt,
+    net::TcpStream,
+    time::{Duration, Instant, sleep},
+};
+
+use testkit::members::Cluster;
+
+#[tokio::test]
+async fn the_limit_that_closed_a_connection_is_logged() {
+    let cluster = Cluster::start(1).await;
+    // Empty settings, and a header block with 160,000 references to one entry of HPACK's table.
+    let continuation = [&b"\0\x3e\x80\x09\0\0\0\0\x01"[..], &[0x90; 16_000]].concat();
+    let http2 = [
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\0\0\0\0\x01\x82"[..],
+        &continuation.repeat(10),
+        b"\0\0\0\x09\x04\0\0\0\x01",
+    ];
+    let http1 = [&b"GET /health HTTP/1.1\r\n"[..], &b"a: b\r\n".repeat(5000), b"\r\n"];
+    for (sent, limit) in
+        [(http2.concat(), "header_list_way_too_large"), (http1.concat(), "header_too_large")]
+    {
+        let mut socket = TcpStream::connect(cluster.client_address(0)).await.unwrap();
+        // The member may close the connection before it has read all.
+        let _ = socket.write_all(&sent).await;
+        let end = Instant::now() + Duration::from_secs(20);
+        while !cluster.log(0).contains(&format!("\"limit\":\"{limit}\"")) {
+            assert!(Instant::now() < end, "{limit} is not logged:\n{}", cluster.log(0));
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
