@@ -26,7 +26,7 @@ use crate::{
 pub use damaged::{count_set_aside, is_set_aside, set_aside};
 pub use noted::Noted;
 pub use recovering::given_up;
-pub use restoring::Restoring;
+pub use restoring::{LOST_AND_FOUND, Restoring};
 
 /// The newest format of everything under the directory that this program reads.
 pub const FORMAT: u32 = Format::NEWEST.0 as u32;

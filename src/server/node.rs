@@ -13,6 +13,7 @@ pub mod space;
 mod start_up;
 mod state;
 mod throughput;
+mod uncancelled;
 pub mod upkeep;
 
 pub use care::Care;
@@ -39,6 +40,7 @@ pub use space::Space;
 pub use start_up::start::Running;
 pub use state::saver::{Chunk, Saved, Saver};
 pub use throughput::{Charge, Lane, Method, Payer, Priced, Throughput};
+pub(crate) use uncancelled::uncancelled;
 pub use upkeep::whereabouts::Advertised;
 
 pub use crate::cluster::{Labels, Role};

@@ -359,8 +359,12 @@ impl Raft {
         }
         let deadline = Instant::now() + timeout;
         self.until_caught_up(to, deadline).await?;
-        self.note_order(to);
-        let transfer = self.open().await.trigger().transfer_leader(to.0).await;
+        let transfer = {
+            // First, so that a cancelled call does not leave an order noted that was never given.
+            let open = self.open().await;
+            self.note_order(to);
+            open.trigger().transfer_leader(to.0).await
+        };
         transfer.map_err(|error| ChangeFailed(error.to_string()))?;
         let mut leadership = self.leadership();
         let other = |leader: MemberId| leader != self.0.id;

@@ -15,6 +15,7 @@ mod lookups;
 mod newest;
 mod observe;
 mod off_thread;
+mod rewriting;
 mod room;
 mod scope;
 mod sizes;
@@ -54,7 +55,7 @@ pub(crate) use giving_way::{ahead_if, giving_way};
 pub use lookups::{Lookups, Neighbours};
 pub use observe::observe_writes;
 pub(crate) use off_thread::{off_thread, spawn_off_thread};
-pub(crate) use room::check_room;
+pub(crate) use room::{Unit, check_room, free_bytes, total_bytes};
 pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
@@ -248,14 +249,21 @@ impl Storage {
     }
 
     /// Rewrites all files to give back the space of removed rows. The larger the store, the longer
-    /// this takes, and it needs about as much space as the store holds; it blocks nothing.
-    pub fn reclaim(&self) -> Result<(), Error> {
+    /// this takes, and it needs [`Unit::compaction_bytes`] of free space; it blocks nothing.
+    ///
+    /// Returns false if it stopped early, because long reads keep the space that it needs.
+    pub fn reclaim(&self) -> Result<bool, Error> {
         self.shared.current.load_full().reclaim()
     }
 
     /// Whether RocksDB may rewrite files when it wants to, which takes space before it frees any.
     pub fn let_compact(&self, allowed: bool) -> Result<(), Error> {
         self.shared.current.load_full().let_compact(allowed)
+    }
+
+    /// Rows in files and in memory, including removed ones and the markers that remove them.
+    pub fn rows(&self) -> u64 {
+        self.shared.current.load().rows()
     }
 
     /// Bytes that the files take on the disk.

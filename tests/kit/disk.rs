@@ -36,10 +36,18 @@ impl Disk {
     /// # Errors
     /// Says what this machine lacks.
     pub fn make(directory: &Path, name: &str, gibibytes: u32) -> Result<Disk> {
+        Disk::of_mebibytes(directory, name, gibibytes << 10)
+    }
+
+    /// As [`Disk::make`], for a small disk.
+    ///
+    /// # Errors
+    /// Says what this machine lacks.
+    pub fn of_mebibytes(directory: &Path, name: &str, mebibytes: u32) -> Result<Disk> {
         let image = directory.join(format!("{name}.ext4"));
         let mount = directory.join(name);
         fs::create_dir(&mount).with_context(|| mount.display().to_string())?;
-        run("truncate", &["--size", &format!("{gibibytes}G"), text(&image)])?;
+        run("truncate", &["--size", &format!("{mebibytes}M"), text(&image)])?;
         run("mkfs.ext4", &["-q", "-F", text(&image)])?;
         let disk = Disk { image, mount };
         disk.mount()?;

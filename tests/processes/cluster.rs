@@ -4,6 +4,7 @@
 //! prove themselves. `ORRERY_FAULT_ROUNDS` says how often each fault is repeated.
 
 mod big_restart;
+mod cancelled;
 mod catch_up;
 mod check;
 mod corruption;
@@ -12,6 +13,8 @@ mod discovery;
 mod divergence;
 mod force_new_cluster;
 mod fragments;
+mod full_disk;
+mod http_limits;
 mod kills;
 mod leases;
 mod limits;
@@ -19,10 +22,12 @@ mod lists;
 mod membership;
 mod moved;
 mod no_leader;
+mod peer_ca;
 mod permissions;
 mod power_loss;
 mod restarts;
 mod space;
+mod stalls;
 mod terms;
 mod timing;
 mod traffic;

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -49,12 +49,30 @@ pub(crate) struct Shared {
     pub history: History,
     /// No new requests, please.
     pub finishing: Arc<AtomicBool>,
+    /// Chooses the calls that are cancelled, and where; `None` for a client that cancels none.
+    pub cancels: Option<Arc<Mutex<StdRng>>>,
 }
 
 impl Shared {
     pub(crate) async fn call(&self, member: usize, request: Request) -> Result<Reply, Trouble> {
+        let waits = self.cancels.as_ref().and_then(|random| {
+            let mut random = random.lock().unwrap();
+            // Most calls wait once or twice; those that meet a fault wait more often.
+            random.random_bool(0.1).then(|| [1, 1, 2, 2, 3, 4, 6][random.random_range(0..7)])
+        });
+        let request = match waits {
+            Some(waits) => Request::Cancelled(waits, Box::new(request)),
+            None => request,
+        };
         let answer = timeout(PATIENCE, self.doors[member].call(request)).await;
-        answer.unwrap_or(Err(Trouble::Lost))
+        let answer = answer.unwrap_or(Err(Trouble::Lost));
+        self.history.book().cancelled += u64::from(matches!(answer, Err(Trouble::Cancelled)));
+        answer
+    }
+
+    /// The same for a client that has a tenth of its calls dropped halfway.
+    pub(crate) fn cancelling(self, seed: u64) -> Shared {
+        Shared { cancels: Some(Arc::new(Mutex::new(StdRng::seed_from_u64(!seed)))), ..self }
     }
 
     pub(crate) fn is_finishing(&self) -> bool {
@@ -163,6 +181,7 @@ fn compare_and_swap(key: &str, mod_revision: i64, value: String) -> TxnRequest {
 
 /// Writes and reads at one member, and goes to another when there is trouble.
 pub(crate) async fn work(shared: Shared, client: usize, seed: u64) {
+    let shared = shared.cancelling(seed);
     let mut random = StdRng::seed_from_u64(seed);
     let mut member = client % MEMBERS;
     let pause_max = random.random_range(10..80u64);
@@ -208,6 +227,7 @@ async fn swap(shared: &Shared, member: usize, key: &str, value: String) -> bool 
 
 /// Watches a range through one member after the other, until the end of the run.
 pub(crate) async fn watch(shared: Shared, index: usize, seed: u64) {
+    let shared = shared.cancelling(seed);
     let mut random = StdRng::seed_from_u64(seed);
     loop {
         let member = random.random_range(0..MEMBERS);
@@ -279,6 +299,7 @@ pub(crate) fn watchers() -> Vec<Watcher> {
 
 /// Grants a lease, attaches a key, keeps it alive for a while, and lets it go; again and again.
 pub(crate) async fn keep_leases(shared: Shared, client: usize, seed: u64) {
+    let shared = shared.cancelling(seed);
     let mut random = StdRng::seed_from_u64(seed);
     let mut number = 0;
     while !shared.is_finishing() {

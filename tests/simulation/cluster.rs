@@ -119,6 +119,7 @@ fn check_promises(run: Run, seeds: u64) -> Option<Coverage> {
     let seeds: Vec<u64> = findings.iter().map(|(seed, _)| *seed).collect();
     assert!(seeds.is_empty(), "findings at seeds {seeds:?}");
     assert!(effective * 4 >= covered.len() * 3, "the faults did too little");
+    assert!(total.cancelled > 0, "no call was cancelled");
     Some(total)
 }
 

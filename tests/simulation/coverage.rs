@@ -9,6 +9,7 @@ use super::history::{Book, Fate};
 pub(crate) struct Coverage {
     pub acknowledged: u64,
     pub unknown: u64,
+    pub cancelled: u64,
     pub reads: u64,
     pub bounded: u64,
     pub sessions: u64,
@@ -52,6 +53,7 @@ impl Coverage {
         Coverage {
             acknowledged: fates(|fate| matches!(fate, Fate::Done(..))),
             unknown: fates(|fate| matches!(fate, Fate::Unknown)),
+            cancelled: book.cancelled,
             reads: count(book.reads.len()),
             bounded: reads(|freshness| matches!(freshness, Freshness::Within(_))),
             sessions: reads(|freshness| matches!(freshness, Freshness::AtLeast(_))),
@@ -67,6 +69,7 @@ impl Coverage {
         Coverage {
             acknowledged: self.acknowledged + other.acknowledged,
             unknown: self.unknown + other.unknown,
+            cancelled: self.cancelled + other.cancelled,
             reads: self.reads + other.reads,
             bounded: self.bounded + other.bounded,
             sessions: self.sessions + other.sessions,

@@ -1,7 +1,11 @@
 //! A member's door: where clients' requests go in, and how a member that is gone looks from
 //! outside.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    future::poll_fn,
+    sync::{Arc, Mutex},
+    task::Poll,
+};
 
 use base::{
     proto::{
@@ -38,6 +42,8 @@ pub(crate) enum Request {
     Recover,
     /// Where there are none yet.
     SetBudgets(Budgets),
+    /// The member drops the call where it waits for the n-th time, as when its client goes away.
+    Cancelled(u32, Box<Request>),
 }
 
 #[derive(Debug)]
@@ -61,6 +67,8 @@ pub(crate) enum Reply {
 pub(crate) struct Summary {
     pub revision: i64,
     pub leases: usize,
+    /// Proposals that have a waiter.
+    pub proposals: usize,
     /// HashKV at the revision asked for, if the member has come so far.
     pub hash: Option<(u32, i64)>,
 }
@@ -72,6 +80,8 @@ pub(crate) enum Trouble {
     Closed,
     /// The member is gone, and what became of the request is not known.
     Lost,
+    /// The call was dropped, and what became of the request is not known.
+    Cancelled,
     Error(node::Error),
 }
 
@@ -80,7 +90,7 @@ impl Trouble {
     pub(crate) fn is_definite(&self) -> bool {
         match self {
             Trouble::Closed => true,
-            Trouble::Lost => false,
+            Trouble::Lost | Trouble::Cancelled => false,
             Trouble::Error(error) => matches!(
                 error,
                 node::Error::Rejected(_)
@@ -157,10 +167,32 @@ pub(crate) async fn serve(node: Node, mut requests: Requests) {
         }
         let (node, closed) = (node.clone(), requests.closed.clone());
         tokio::spawn(async move {
-            let reply = handle(&node, request, closed).await.map_err(Trouble::Error);
+            let (waits, request) = match request {
+                Request::Cancelled(waits, request) => (waits, *request),
+                request => (u32::MAX, request),
+            };
+            let reply = cancelled_at(waits, handle(&node, request, closed)).await;
             let _ = answer.send(reply);
         });
     }
+}
+
+/// Drops a call when it waits for the n-th time. A future can be dropped at no other point.
+async fn cancelled_at(
+    mut waits: u32,
+    call: impl Future<Output = Result<Reply, node::Error>>,
+) -> Result<Reply, Trouble> {
+    let mut call = Box::pin(call);
+    poll_fn(|context| {
+        let polled = call.as_mut().poll(context).map_err(Trouble::Error);
+        waits = waits.saturating_sub(1);
+        if polled.is_pending() && waits == 0 {
+            Poll::Ready(Err(Trouble::Cancelled))
+        } else {
+            polled
+        }
+    })
+    .await
 }
 
 async fn handle(
@@ -210,6 +242,7 @@ async fn handle(
             node.survivors.recover(true).await?;
             Reply::Done
         }
+        Request::Cancelled(..) => unreachable!("a call is cancelled once"),
         Request::Watch(create) => Reply::Watching(watch(node, create, closed)),
         Request::Summary(revision) => {
             let view = node.reader.view(Freshness::Any).await?;
@@ -222,7 +255,12 @@ async fn handle(
                 false => None,
             };
             let leases = view.leases()?.len();
-            Reply::Summary(Summary { revision: now, leases, hash })
+            Reply::Summary(Summary {
+                revision: now,
+                leases,
+                proposals: node.proposer.pending(),
+                hash,
+            })
         }
     })
 }

@@ -46,6 +46,7 @@ pub(crate) async fn wait(shared: Shared, work: Vec<JoinHandle<()>>) -> Result<i6
         bounded(RECOVERY, "no last write goes through", write_somewhere(&shared, "last")).await?;
     let last = bounded(RECOVERY, "members do not catch up", all_at(&shared, written)).await?;
     check_hashes(&shared, last).await?;
+    bounded(RECOVERY, "proposals keep their waiters", no_proposals(&shared)).await?;
     bounded(RECOVERY, "watchers do not catch up", watchers_at(&shared, written, last)).await?;
     Ok(last)
 }
@@ -89,6 +90,16 @@ async fn leases_gone(shared: &Shared) {
         if summaries.is_some_and(|all| all.iter().all(|summary| summary.leases == 0)) {
             return;
         }
+        sleep(POLL).await;
+    }
+}
+
+/// Cancelled calls have left no waiter behind.
+async fn no_proposals(shared: &Shared) {
+    while !summaries(shared, 1 << 40)
+        .await
+        .is_some_and(|all| all.iter().all(|it| it.proposals == 0))
+    {
         sleep(POLL).await;
     }
 }

@@ -96,6 +96,8 @@ pub(crate) struct Book {
     pub reads: Vec<Read>,
     pub watchers: Vec<Watcher>,
     pub leases: BTreeMap<i64, Lease>,
+    /// Calls that were dropped halfway.
+    pub cancelled: u64,
     /// Everything as text, to compare two runs and to look at one.
     pub trace: Vec<String>,
 }

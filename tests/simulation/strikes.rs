@@ -44,7 +44,12 @@ impl World {
                 let Some((_, leader)) = leaders else { return };
                 self.coverage.transfers += 1;
                 let from = usize::try_from(leader.0 - 1).unwrap() % MEMBERS;
-                self.ask(from, Request::MoveLeader(self.machines[to].id()));
+                let mut request = Request::MoveLeader(self.machines[to].id());
+                // A third of the transfers is cancelled, at one of its first three waits.
+                if let waits @ 1..=3 = (self.shared.history.ms() % 9) as u32 {
+                    request = Request::Cancelled(waits, Box::new(request));
+                }
+                self.ask(from, request);
                 if let Some(for_ms) = deaf_ms {
                     let others = (0..MEMBERS).filter(|other| *other != from);
                     self.cut(others.map(|other| (other, from)).collect(), for_ms);

@@ -182,6 +182,7 @@ impl World {
             starts: Arc::default(),
             history,
             finishing: Arc::default(),
+            cancels: None,
         };
         World {
             shared,

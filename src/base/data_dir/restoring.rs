@@ -14,7 +14,7 @@ use crate::types::Identity;
 const MARKER: &str = "restoring";
 
 /// What a new file system has at its root. It belongs to root and to fsck, and is left alone.
-const LOST_AND_FOUND: &str = "lost+found";
+pub const LOST_AND_FOUND: &str = "lost+found";
 
 /// A data directory that is being filled. Dropped before [`Restoring::finish`], it leaves nothing
 /// behind; interrupted, it leaves a directory that is refused.

@@ -34,8 +34,6 @@ use base::{
 /// machine, read them without touching the disk.
 const LOG_CACHE_BYTES: usize = 16 << 20;
 
-const LOG_SEGMENT_BYTES: u64 = 64 << 20;
-
 /// TLS for each kind of connection; `None` for plain ones.
 pub(super) struct Tls {
     pub(super) clients: Option<ServerTls>,
@@ -231,8 +229,8 @@ fn options(
 }
 
 pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
-    let (segment_bytes, cache_bytes) = (LOG_SEGMENT_BYTES, LOG_CACHE_BYTES);
-    log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes }
+    let segment_bytes = crate::storage::Unit::of(&data_dir.log()).times(2);
+    log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes: LOG_CACHE_BYTES }
 }
 
 /// The formats that this program knows, and that it may find in its directory.

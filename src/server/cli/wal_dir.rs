@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use base::data_dir::{DataDir, is_set_aside};
+use base::data_dir::{DataDir, LOST_AND_FOUND, is_set_aside};
 
 /// Holds the data directory's incarnation, in hex.
 const OWNER_FILE: &str = "member";
@@ -74,9 +74,10 @@ fn made(dir: &Path) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("--wal-dir {}", dir.display()))
 }
 
-/// But for data that was set aside.
+/// But for data that was set aside, and the `lost+found` of a volume.
 fn is_empty(dir: &Path) -> io::Result<bool> {
-    Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|it| is_set_aside(&it.file_name()))))
+    let is_ignored = |name: std::ffi::OsString| name == LOST_AND_FOUND || is_set_aside(&name);
+    Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|it| is_ignored(it.file_name()))))
 }
 
 /// A place that holds only this member's own mark is left by an interrupted start.

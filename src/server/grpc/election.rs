@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
     client::{Client, Services},
-    queue::{self, Queue, Refused, created_at, found, get, joined_at, only, put},
+    queue::{self, Queue, Refused, created_at, found, get, only, put},
     status,
 };
 use base::proto::{
@@ -86,14 +86,13 @@ async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignR
     let lease = queue::session(client, lease).await?;
     let queue = Queue::new(client, &name);
     let key = queue.key(lease);
-    let joined = client
-        .txn(TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![put(&key, value.clone(), lease)],
-            failure: vec![get(only(&key))],
-        })
-        .await?;
-    let created = joined_at(&joined);
+    let txn = TxnRequest {
+        compare: vec![created_at(&key, 0)],
+        success: vec![put(&key, value.clone(), lease)],
+        failure: vec![get(only(&key))],
+    };
+    let (joined, mut place) = queue.join(key.clone(), txn).await?;
+    let created = place.created();
     let leader = LeaderKey { name, key: key.clone(), rev: created, lease };
     if found(&joined, 0).is_some_and(|own| own.value != value)
         && let Err(status) = proclaim(client, &leader, value).await
@@ -102,7 +101,6 @@ async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignR
         let _ = queue::leave(client.clone(), key, created).await;
         return Err(status);
     }
-    let place = queue.place(key, created);
     place.turn().await?;
     place.keep();
     Ok(CampaignResponse { header: joined.header, leader: Some(leader) })

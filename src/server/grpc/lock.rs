@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
     client::{Client, Services},
-    queue::{self, Queue, Refused, created_at, found, get, joined_at, only, put},
+    queue::{self, Queue, Refused, created_at, found, get, only, put},
     status,
 };
 use base::proto::{
@@ -41,18 +41,16 @@ async fn lock(client: &Client, name: &[u8], lease: i64) -> Result<LockResponse, 
     let lease = queue::session(client, lease).await?;
     let queue = Queue::new(client, name);
     let key = queue.key(lease);
-    let joined = client
-        .txn(TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![put(&key, Bytes::new(), lease), get(queue.oldest())],
-            failure: vec![get(only(&key)), get(queue.oldest())],
-        })
-        .await?;
-    let created = joined_at(&joined);
-    if found(&joined, 1).is_none_or(|holder| holder.create_revision == created) {
+    let txn = TxnRequest {
+        compare: vec![created_at(&key, 0)],
+        success: vec![put(&key, Bytes::new(), lease), get(queue.oldest())],
+        failure: vec![get(only(&key)), get(queue.oldest())],
+    };
+    let (joined, mut place) = queue.join(key.clone(), txn).await?;
+    if found(&joined, 1).is_none_or(|holder| holder.create_revision == place.created()) {
+        place.keep();
         return Ok(LockResponse { header: joined.header, key });
     }
-    let place = queue.place(key.clone(), created);
     place.turn().await?;
     // The caller's own lease may have ended while it waited; the lock then belongs to the next in
     // the queue.

@@ -125,17 +125,8 @@ impl maintenance_server::Maintenance for Maintenance {
         _: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
         info!("starting defragment");
-        // It goes on if the client goes away: half of it would be of no use.
-        let space = self.space.clone();
-        let done = tokio::spawn(async move { space.defragment().await }).await;
-        match done {
-            Ok(Ok(())) => info!("finished defragment"),
-            Ok(Err(error)) => {
-                warn!(%error, "failed to defragment");
-                return Err(error.into());
-            }
-            Err(_) => return Err(Error::Stopped.into()),
-        }
+        self.space.defragment().await.inspect_err(|error| warn!(%error, "failed to defragment"))?;
+        info!("finished defragment");
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 

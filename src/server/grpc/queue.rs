@@ -78,9 +78,20 @@ impl Queue {
         })
     }
 
-    /// Makes a key that was created at `created` a place in the queue.
-    pub(crate) fn place(self, key: Bytes, created: i64) -> Place {
-        Place { queue: self, key, created, is_kept: false }
+    /// Runs the transaction that creates the caller's key or finds it. If the call is cancelled
+    /// meanwhile, the key does not stay behind as a place that nobody waits in.
+    pub(crate) async fn join(
+        self,
+        key: Bytes,
+        txn: TxnRequest,
+    ) -> Result<(TxnResponse, Place), Status> {
+        node::uncancelled(async move {
+            let joined = self.client.txn(txn).await?;
+            let on_drop = if joined.succeeded { OnDrop::LeaveUnlessFirst } else { OnDrop::Keep };
+            let place = Place { queue: self, key, created: joined_at(&joined), on_drop };
+            Ok((joined, place))
+        })
+        .await
     }
 
     /// Returns when no key is left that is older than `created`. Waits for the youngest of them
@@ -153,17 +164,32 @@ pub(crate) struct Place {
     queue: Queue,
     key: Bytes,
     created: i64,
-    is_kept: bool,
+    on_drop: OnDrop,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDrop {
+    Keep,
+    /// A caller that is first has won, and only missed the answer. Its retry finds the key, and
+    /// must not lose it afterwards.
+    LeaveUnlessFirst,
+    Leave,
 }
 
 impl Place {
+    /// The revision at which the key was created.
+    pub(crate) fn created(&self) -> i64 {
+        self.created
+    }
+
     /// Returns when no older key is left.
-    pub(crate) async fn turn(&self) -> Result<(), Status> {
+    pub(crate) async fn turn(&mut self) -> Result<(), Status> {
+        self.on_drop = OnDrop::Leave;
         self.queue.turn_of(self.created).await
     }
 
     pub(crate) fn keep(mut self) {
-        self.is_kept = true;
+        self.on_drop = OnDrop::Keep;
     }
 }
 
@@ -171,10 +197,20 @@ impl Drop for Place {
     fn drop(&mut self) {
         // Without a runtime the process is about to end; the place then ends with its lease, as
         // after errors.
-        if !self.is_kept && tokio::runtime::Handle::try_current().is_ok() {
-            let leaving = leave(self.queue.client.clone(), self.key.clone(), self.created);
-            self.queue.client.finish(async { drop(timeout(LEAVING, leaving).await) });
+        if self.on_drop == OnDrop::Keep || tokio::runtime::Handle::try_current().is_err() {
+            return;
         }
+        let (client, key, created) = (self.queue.client.clone(), self.key.clone(), self.created);
+        let oldest = (self.on_drop == OnDrop::LeaveUnlessFirst).then(|| self.queue.oldest());
+        let leaving = async move {
+            if let Some(oldest) = oldest
+                && client.range(oldest).await?.kvs.first().is_some_and(|first| first.key == key)
+            {
+                return Ok(());
+            }
+            leave(client, key, created).await.map(drop)
+        };
+        self.queue.client.finish(async { drop(timeout(LEAVING, leaving).await) });
     }
 }
 
@@ -227,7 +263,7 @@ pub(crate) fn found(txn: &TxnResponse, nth: usize) -> Option<&KeyValue> {
 
 /// The revision at which a caller's key was created: by this transaction, or earlier if it found
 /// the key.
-pub(crate) fn joined_at(txn: &TxnResponse) -> i64 {
+fn joined_at(txn: &TxnResponse) -> i64 {
     let now = txn.header.as_ref().map_or(0, |header| header.revision);
     if txn.succeeded { now } else { found(txn, 0).map_or(now, |own| own.create_revision) }
 }

@@ -11,10 +11,7 @@ mod removed;
 
 use std::{
     path::PathBuf,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicI64, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicI64},
     time::Duration,
 };
 
@@ -25,7 +22,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use self::disk::{Disk, Room};
-pub(crate) use self::disk::{free_bytes, total_bytes as disk_bytes};
+pub(crate) use crate::storage::{free_bytes, total_bytes as disk_bytes};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
     node::{
@@ -38,7 +35,7 @@ use crate::{
     raft::Raft,
     settings::Settings,
     state_machine::Rejection,
-    storage::{Sizes, Storage, off_thread},
+    storage::{Storage, off_thread},
 };
 use base::{
     proto::{
@@ -72,14 +69,17 @@ struct Shared {
     /// Where the data is, and the log.
     places: Vec<PathBuf>,
     estimate: Mutex<Estimate>,
-    disk_is_low: AtomicBool,
+    /// The disks at the last look.
+    disks: Mutex<Vec<Disk>>,
     /// One permit, held while this member's alarm is on its way into the log. A call that is
     /// cancelled meanwhile returns it.
     raising: Semaphore,
-    /// One permit, held while the space of compacted revisions is reclaimed for the quota.
+    /// One permit, held while the space of compacted revisions is reclaimed.
     reclaiming: Semaphore,
     /// The compaction floor below which that was last done.
     reclaimed: Mutex<Option<Revision>>,
+    /// One permit: two defragmentations at once would need twice the free space.
+    rewriting: Semaphore,
     defragmentations: AtomicI64,
     defragmented: Mutex<Option<Told>>,
 }
@@ -90,6 +90,8 @@ type Told = Box<dyn Fn(Duration) + Send + Sync>;
 /// The size of the store as it was, and what has been let in since.
 struct Estimate {
     on_disk: u64,
+    /// Bytes that were free beyond the reserve on the fullest disk.
+    usable: u64,
     at: Instant,
     admitted: u64,
 }
@@ -104,7 +106,8 @@ impl Space {
         (settings, places): (Settings, Vec<PathBuf>),
     ) -> Space {
         log_quota(settings.quota_backend_bytes);
-        let estimate = Estimate { on_disk: 0, at: Instant::now(), admitted: u64::MAX };
+        let estimate = Estimate { on_disk: 0, usable: 0, at: Instant::now(), admitted: u64::MAX };
+        let disks = Mutex::new(Disk::all(&places, settings.disk_reserve_bytes));
         Space(Arc::new(Shared {
             identity,
             storage,
@@ -114,10 +117,11 @@ impl Space {
             settings,
             places,
             estimate: Mutex::new(estimate),
-            disk_is_low: AtomicBool::new(false),
+            disks,
             raising: Semaphore::new(1),
             reclaiming: Semaphore::new(1),
             reclaimed: Mutex::new(None),
+            rewriting: Semaphore::new(1),
             defragmentations: AtomicI64::new(0),
             defragmented: Mutex::new(None),
         }))
@@ -132,7 +136,7 @@ impl Space {
         if cost == 0 || self.has_room(cost) {
             return Ok(());
         }
-        if self.reclaim_compacted().await && self.has_room(cost) {
+        if !self.is_alarmed() && self.reclaim_compacted().await && self.has_room(cost) {
             return Ok(());
         }
         self.raise().await;
@@ -160,127 +164,53 @@ impl Space {
         }
     }
 
-    /// Gives back the space of deleted data, and returns when that is done. Requests are served
-    /// meanwhile.
-    ///
-    /// # Errors
-    /// The disk has too little room to rewrite the files, or fails.
-    pub async fn defragment(&self) -> Result<(), Error> {
-        let before = self.0.storage.sizes();
-        let path = self.0.places.first().cloned().unwrap_or_default();
-        info!(
-            path = %path.display(),
-            "current-db-size-bytes" = before.on_disk,
-            "current-db-size-in-use-bytes" = before.in_use,
-            "defragmenting"
-        );
-        self.check_room_to_defragment().await?;
-        let started = Instant::now();
-        self.0.defragmentations.fetch_add(1, Ordering::Relaxed);
-        let storage = self.0.storage.clone();
-        let done = off_thread(move || storage.reclaim()).await;
-        self.0.defragmentations.fetch_sub(1, Ordering::Relaxed);
-        done?;
-        self.estimate().admitted = u64::MAX;
-        let (after, took) = (self.0.storage.sizes(), started.elapsed());
-        if let Some(count) = &*self.0.defragmented.lock().expect(UNPOISONED) {
-            count(took);
-        }
-        info!(
-            path = %path.display(),
-            "current-db-size-bytes-diff" = difference(after.on_disk, before.on_disk),
-            "current-db-size-bytes" = after.on_disk,
-            "current-db-size-in-use-bytes-diff" = difference(after.in_use, before.in_use),
-            "current-db-size-in-use-bytes" = after.in_use,
-            took = ?took,
-            "finished defragmenting directory"
-        );
-        Ok(())
-    }
-
-    /// Gives back the space of deleted data if it is at least `threshold_bytes`.
-    pub async fn defragment_at_start(&self, threshold_bytes: u64) {
-        let sizes = self.0.storage.sizes();
-        if sizes.on_disk.saturating_sub(sizes.in_use) < threshold_bytes {
-            info!(
-                "current-db-size-bytes" = sizes.on_disk,
-                "current-db-size-in-use-bytes" = sizes.in_use,
-                "bootstrap-defrag-threshold-bytes" = threshold_bytes,
-                "Skipping defragmentation"
-            );
-        } else if let Err(error) = self.defragment().await {
-            warn!(%error, "could not give back space at the start");
-        }
-    }
-
-    /// Defragmentations under way.
-    pub fn defragmentations(&self) -> i64 {
-        self.0.defragmentations.load(Ordering::Relaxed)
-    }
-
-    /// Has `count` called with the time that each defragmentation takes.
-    pub fn count_defragmentations(&self, count: impl Fn(Duration) + Send + Sync + 'static) {
-        *self.0.defragmented.lock().expect(UNPOISONED) = Some(Box::new(count));
-    }
-
     /// Looks after the space until Raft has ended.
     pub(crate) async fn watch(self, raft: Raft) {
-        let mut disks = Disk::all(&self.0.places, self.0.settings.disk_reserve_bytes);
-        let mut before = self.0.storage.sizes();
-        // Bytes in use when space was last given back: as long as they are the same, there is no
-        // more to give.
-        let mut tried = None;
+        let (mut before, mut room) = (self.0.storage.sizes(), Room::Enough);
         while !raft.is_stopped() {
+            room = self.look_at_disks(room).await;
             tokio::time::sleep(TURN).await;
-            disks = off_thread(move || {
-                disks.iter_mut().for_each(Disk::look);
-                disks
-            })
-            .await;
-            if let Some(fullest) = disks.iter().min_by_key(|disk| disk.room()) {
-                self.note_room(fullest);
-            }
             let now = self.0.storage.sizes();
             let is_full = self.quota().is_some_and(|quota| now.on_disk >= quota);
             // A store that has not grown since the alarm was disarmed is left alone, as in etcd.
-            let mut has_grown = is_full && now.on_disk > before.on_disk;
-            if has_grown && self.reclaim_compacted().await {
-                has_grown = !self.has_room(0);
-            }
-            if self.0.disk_is_low.load(Ordering::Relaxed) {
-                self.cut_log(&raft).await;
-            }
-            self.disarm_removed(&raft).await;
-            if has_grown || self.0.disk_is_low.load(Ordering::Relaxed) {
-                self.raise().await;
-            } else if self.0.settings.auto_disarm_nospace {
-                self.disarm(now, &mut tried).await;
-            }
+            let lacks_room = room == Room::Low || is_full && now.on_disk > before.on_disk;
             before = now;
+            self.disarm_removed(&raft).await;
+            if !self.is_alarmed() {
+                if lacks_room {
+                    // It raises the alarm unless room can be made.
+                    let _ = self.admit(1).await;
+                }
+            } else if self.0.settings.auto_disarm_nospace {
+                self.disarm(room).await;
+            }
         }
     }
 
-    fn note_room(&self, disk: &Disk) {
-        let was_low = self.0.disk_is_low.load(Ordering::Relaxed);
-        let is_low = match disk.room() {
-            Room::Low => true,
-            Room::Enough => false,
-            Room::Between => was_low,
-        };
-        if is_low == was_low {
-            return;
-        }
-        self.0.disk_is_low.store(is_low, Ordering::Relaxed);
-        if is_low {
-            let (path, free_bytes) = (disk.dir().display(), disk.free());
-            warn!(%path, free_bytes, reserve_bytes = disk.reserve(), "disk is nearly full");
-        } else {
-            info!(free_bytes = disk.free(), "disk has room again");
-        }
-        // Rewriting files takes space first.
-        if let Err(error) = self.0.storage.let_compact(!is_low) {
-            warn!(%error, "could not switch compactions of files");
-        }
+    /// Whether a disk is within twice its reserve of being full.
+    pub(crate) fn is_tight(&self) -> bool {
+        self.disks().iter().any(|disk| disk.free().is_some() && disk.room() < Room::Enough)
+    }
+
+    /// Returns the room on the fullest disk, and logs how it differs from `before`.
+    async fn look_at_disks(&self, before: Room) -> Room {
+        let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());
+        let (disks, room) = off_thread(move || {
+            for disk in &mut disks {
+                disk.set_rows(storage.rows());
+                disk.look();
+            }
+            let fullest = disks.iter().min_by_key(|disk| disk.room());
+            let room = fullest.map_or(Room::Enough, |disk| log_room(disk, before));
+            // Rewriting files takes space first. Each time, since a snapshot replaces the store.
+            if let Err(error) = storage.let_compact(room != Room::Low) {
+                warn!(%error, "could not switch compactions of files");
+            }
+            (disks, room)
+        })
+        .await;
+        *self.disks() = disks;
+        room
     }
 
     /// Raises this member's alarm, unless it is active or being raised.
@@ -301,20 +231,12 @@ impl Space {
     }
 
     /// Deactivates this member's alarm if there is space, and makes space if there could be.
-    async fn disarm(&self, now: Sizes, tried: &mut Option<u64>) {
-        if !self.is_alarmed() {
-            return;
-        }
+    async fn disarm(&self, room: Room) {
         let quota = self.quota().unwrap_or(u64::MAX);
-        let fits = |bytes: u64| bytes < quota - quota / MARGIN;
-        if !fits(now.on_disk) {
-            if fits(now.in_use) && tried.replace(now.in_use) != Some(now.in_use) {
-                let done = self.defragment().await;
-                done.unwrap_or_else(|error| warn!(%error, "could not give back space"));
-            }
-            if !fits(self.0.storage.sizes().on_disk) {
-                return;
-            }
+        if room != Room::Enough || self.0.storage.sizes().on_disk >= quota - quota / MARGIN {
+            // The next turn sees the result.
+            self.reclaim_compacted().await;
+            return;
         }
         match self.propose(AlarmAction::Deactivate, self.alarm()).await {
             Ok(()) => info!("there is space again; deactivated this member's NOSPACE alarm"),
@@ -337,16 +259,14 @@ impl Space {
         self.0.alarms.borrow().contains(self.alarm())
     }
 
-    /// The size is sampled; requests admitted since the last sample count by their cost.
+    /// Sizes are sampled; requests admitted since the last sample count by their cost.
     fn has_room(&self, cost: u64) -> bool {
-        if self.0.disk_is_low.load(Ordering::Relaxed) {
-            return false;
-        }
-        let Some(quota) = self.quota() else { return true };
+        let quota = self.quota().unwrap_or(u64::MAX);
         let mut estimate = self.estimate();
         if !estimate.fits(cost, quota) || estimate.at.elapsed() >= SIZE_FRESH_FOR {
             let on_disk = self.0.storage.sizes().on_disk;
-            *estimate = Estimate { on_disk, at: Instant::now(), admitted: 0 };
+            let usable = self.disks().iter().filter_map(Disk::usable_now).min().unwrap_or(u64::MAX);
+            *estimate = Estimate { on_disk, usable, at: Instant::now(), admitted: 0 };
         }
         let fits = estimate.fits(cost, quota);
         if fits {
@@ -363,18 +283,33 @@ impl Space {
     fn estimate(&self) -> MutexGuard<'_, Estimate> {
         self.0.estimate.lock().expect(UNPOISONED)
     }
+
+    fn disks(&self) -> MutexGuard<'_, Vec<Disk>> {
+        self.0.disks.lock().expect(UNPOISONED)
+    }
+}
+
+/// Logs when a disk becomes nearly full, or has room again. Returns its room.
+fn log_room(disk: &Disk, before: Room) -> Room {
+    let (path, free_bytes) = (disk.dir().display(), disk.free());
+    match (before == Room::Low, disk.room() == Room::Low) {
+        (false, true) => {
+            warn!(%path, free_bytes, reserve_bytes = disk.reserve(), "disk is nearly full");
+        }
+        (true, false) => info!(free_bytes, "disk has room again"),
+        (false, false) | (true, true) => {}
+    }
+    disk.room()
 }
 
 const UNPOISONED: &str = "no code panics while it holds this lock";
 
 impl Estimate {
     fn fits(&self, cost: u64, quota: u64) -> bool {
-        self.on_disk.saturating_add(self.admitted).saturating_add(cost) < quota
+        let added = self.admitted.saturating_add(cost);
+        // A value is written to the log and to the store.
+        self.on_disk.saturating_add(added) < quota && added.saturating_mul(2) <= self.usable
     }
-}
-
-fn difference(after: u64, before: u64) -> i64 {
-    after.cast_signed().wrapping_sub(before.cast_signed())
 }
 
 /// etcd warns beyond this quota: its store suffers. Ours does not, but the operator may not know.

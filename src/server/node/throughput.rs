@@ -190,10 +190,16 @@ impl Throughput {
     pub async fn set(&self, set: BudgetsSet) -> Result<(), Error> {
         let checked = set.budgets.as_ref().map_or(Ok(()), |budgets| budgets.check());
         checked.map_err(|invalid| Error::Refused(invalid.to_string()))?;
-        self.0.parts.formats.require(Format::BUDGETS).await.map_err(|_| {
-            Error::Refused("all members must be running, and of a release that has budgets".into())
-        })?;
-        self.0.parts.proposer.command(Operation::BudgetsSet(Box::new(set))).await.map(drop)
+        let own = self.0.clone();
+        // Raising the format rules out a downgrade, so it is not done without the budgets.
+        super::uncancelled(async move {
+            own.parts.formats.require(Format::BUDGETS).await.map_err(|_| {
+                let why = "all members must be running, and of a release that has budgets";
+                Error::Refused(why.into())
+            })?;
+            own.parts.proposer.command(Operation::BudgetsSet(Box::new(set))).await.map(drop)
+        })
+        .await
     }
 }
 

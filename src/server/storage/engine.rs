@@ -33,11 +33,11 @@ enum Where {
 
 impl Engine {
     pub(super) fn new(place: Place<'_>, format: Format) -> Result<Engine, Error> {
-        let place = match place {
-            Place::Directory(path) => Where::Directory(Directory::open(path)?),
-            Place::Memory => Where::Memory,
+        let (place, dir) = match place {
+            Place::Directory(path) => (Where::Directory(Directory::open(path)?), Some(path)),
+            Place::Memory => (Where::Memory, None),
         };
-        Ok(Engine { place, format, tuning: Tuning::new() })
+        Ok(Engine { place, format, tuning: Tuning::new(dir) })
     }
 
     /// The generation that was current when the store was last open, in this engine's format or a
@@ -177,7 +177,7 @@ impl Engine {
     pub(super) fn look_anew(&self, number: u64) -> Result<Option<Generation>, Error> {
         let Where::Directory(directory) = &self.place else { return Ok(None) };
         directory.current()?;
-        let apart = Engine { place: Where::Memory, format: self.format, tuning: Tuning::new() };
+        let apart = Engine { place: Where::Memory, format: self.format, tuning: Tuning::new(None) };
         apart.look(&self.options()?, directory.generation(number), number).map(Some)
     }
 

@@ -9,10 +9,7 @@ use std::{
     },
 };
 
-use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, FlushOptions, Options, WriteBatch,
-    WriteOptions, properties,
-};
+use rocksdb::{ColumnFamily, DB, FlushOptions, Options, WriteBatch, WriteOptions, properties};
 
 use super::{
     Census, Error, Sizes,
@@ -40,6 +37,8 @@ pub(super) struct Generation {
     pub(super) census: Census,
     pub(super) newest: Newest,
     durable: Mutex<Option<LogId>>,
+    /// Whether automatic compactions are on; `None` until [`Generation::let_compact`] has set it.
+    compacts: Mutex<Option<bool>>,
 }
 
 /// Removes the files of a retired generation once it is no longer read.
@@ -60,6 +59,7 @@ impl Generation {
             census: Census::default(),
             newest: Newest::default(),
             durable: Mutex::new(None),
+            compacts: Mutex::new(None),
         }
     }
 
@@ -121,7 +121,7 @@ impl Generation {
 
     /// A flush or compaction that failed in the background would otherwise show only once all
     /// buffers are full.
-    fn check_background(&self) -> Result<(), Error> {
+    pub(super) fn check_background(&self) -> Result<(), Error> {
         // RocksDB counts those of all families at the default one.
         match self.db.property_int_value(properties::BACKGROUND_ERRORS).map_err(engine_error)? {
             None | Some(0) => Ok(()),
@@ -151,29 +151,31 @@ impl Generation {
         self.account.sizes(self.stored())
     }
 
+    pub(super) fn rows(&self) -> u64 {
+        self.account.rows(self.stored())
+    }
+
     pub(super) fn file_bytes(&self) -> u64 {
         self.stored().number(properties::TOTAL_SST_FILES_SIZE)
     }
 
-    fn stored(&self) -> Stored<'_> {
+    pub(super) fn stored(&self) -> Stored<'_> {
         Stored { db: &self.db, families: &self.families }
     }
 
-    pub(super) fn reclaim(&self) -> Result<(), Error> {
-        self.flush()?;
-        let mut options = CompactOptions::default();
-        // Other compactions may continue meanwhile, and the last level is rewritten, too: it holds
-        // most of the removed rows.
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        for family in self.families.all(&self.db) {
-            self.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
-        }
-        self.check_background()
+    /// The directory; `None` for a generation in memory.
+    pub(super) fn path(&self) -> Option<&std::path::Path> {
+        self.files.path.as_deref()
     }
 
     pub(super) fn let_compact(&self, allowed: bool) -> Result<(), Error> {
-        self.set("disable_auto_compactions", if allowed { "false" } else { "true" })
+        let mut compacts = self.compacts.lock().unwrap_or_else(PoisonError::into_inner);
+        // Setting an option writes a file, so it is done only for a change.
+        if compacts.replace(allowed) == Some(allowed) {
+            return Ok(());
+        }
+        let set = self.set("disable_auto_compactions", if allowed { "false" } else { "true" });
+        set.inspect_err(|_| *compacts = None)
     }
 
     fn set(&self, option: &str, value: &str) -> Result<(), Error> {

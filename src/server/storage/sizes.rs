@@ -69,6 +69,10 @@ impl Account {
         self.files(stored).plus(self.buffered(stored)).sizes()
     }
 
+    pub(super) fn rows(&self, stored: Stored<'_>) -> u64 {
+        self.files(stored).plus(self.buffered(stored)).rows
+    }
+
     /// What the files hold, which changes only with a flush or a compaction.
     fn files(&self, stored: Stored<'_>) -> Rows {
         let version = stored.number(properties::CURRENT_SUPER_VERSION_NUMBER);

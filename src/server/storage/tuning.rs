@@ -1,27 +1,21 @@
 //! RocksDB's options, each with its reason.
 
+use std::path::{Path, PathBuf};
+
 use nix::sys::resource::{Resource, getrlimit};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
     DEFAULT_COLUMN_FAMILY_NAME, Options, SliceTransform,
 };
 
-use super::{Format, families::Families, tables};
+use super::{Format, Unit, families::Families, free_bytes, tables};
 
 /// Bytes of file blocks kept in memory, including indexes and filters: a quarter of the GiB that a
 /// member may use in total.
 const BLOCK_CACHE_BYTES: usize = 256 << 20;
 
-/// Bytes of a family's changes kept in memory before they are written to a file, for each of up to
-/// [`WRITE_BUFFERS`] buffers.
-const WRITE_BUFFER_BYTES: usize = 32 << 20;
-
 /// Writes wait when this many buffers are full, so that memory stays bounded on a slow disk.
 const WRITE_BUFFERS: i32 = 4;
-
-/// Bytes of the first level of a family without values. Every four flushes rewrite that level, so
-/// it must not be much larger than they are.
-const SMALL_LEVEL_BYTES: u64 = 32 << 20;
 
 /// Bytes written to a file at a time. For more, Linux takes larger pieces of memory, which are
 /// seldom among those that it has just used.
@@ -48,11 +42,21 @@ const OPEN_FILES_PART: u64 = 8;
 const OPEN_FILES_ENOUGH: u64 = 32 << 10;
 
 /// The options of all generations of a store, which share a cache.
-pub(super) struct Tuning(Cache);
+pub(super) struct Tuning {
+    cache: Cache,
+    unit: Unit,
+    dir: Option<PathBuf>,
+}
 
 impl Tuning {
-    pub(super) fn new() -> Tuning {
-        Tuning(Cache::new_lru_cache(BLOCK_CACHE_BYTES))
+    /// For a store in this directory, or in memory.
+    pub(super) fn new(dir: Option<&Path>) -> Tuning {
+        let unit = dir.map_or(Unit::LARGEST, Unit::of);
+        Tuning {
+            cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES),
+            unit,
+            dir: dir.map(Path::to_owned),
+        }
     }
 
     /// What holds for a RocksDB as a whole.
@@ -82,7 +86,7 @@ impl Tuning {
         // be read for a search that misses it in the cache.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
-        let mut options = any(&blocks);
+        let mut options = self.any(&blocks);
         let is_version = |key: &[u8]| tables::of_all_versions(key).is_some();
         options.set_prefix_extractor(SliceTransform::create(
             "orrery.user-key",
@@ -93,14 +97,16 @@ impl Tuning {
         let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
         options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
         if format == Format::Two {
-            options.set_max_bytes_for_level_base(SMALL_LEVEL_BYTES);
-            options.set_target_file_size_base(SMALL_LEVEL_BYTES / 4);
+            // It has no values. Every four flushes rewrite its first level, so that must not be
+            // much larger than they are.
+            options.set_max_bytes_for_level_base(self.unit.times(1));
+            options.set_target_file_size_base(self.unit.times(1) / 4);
         }
         options
     }
 
     pub(super) fn revisions(&self) -> Options {
-        let mut options = any(&self.blocks());
+        let mut options = self.any(&self.blocks());
         // The same on all levels, or a file would be rewritten to change levels.
         options.set_compression_type(DBCompressionType::Lz4);
         // Only revisions that exist are looked for.
@@ -110,7 +116,7 @@ impl Tuning {
 
     fn blocks(&self) -> BlockBasedOptions {
         let mut blocks = BlockBasedOptions::default();
-        blocks.set_block_cache(&self.0);
+        blocks.set_block_cache(&self.cache);
         blocks.set_bloom_filter(10.0, false);
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -118,18 +124,26 @@ impl Tuning {
         blocks.set_format_version(5);
         blocks
     }
-}
 
-/// What holds for all families.
-fn any(blocks: &BlockBasedOptions) -> Options {
-    let mut options = Options::default();
-    options.set_block_based_table_factory(blocks);
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-    options.set_max_write_buffer_number(WRITE_BUFFERS);
-    options.set_level_compaction_dynamic_level_bytes(true);
-    // Deletions also count if they are only half of the rows around them.
-    options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
-    options
+    /// What holds for all families.
+    fn any(&self, blocks: &BlockBasedOptions) -> Options {
+        let mut options = Options::default();
+        options.set_block_based_table_factory(blocks);
+        options.set_write_buffer_size(usize::try_from(self.unit.times(1)).unwrap_or(usize::MAX));
+        options.set_max_write_buffer_number(WRITE_BUFFERS);
+        options.set_level_compaction_dynamic_level_bytes(true);
+        options.set_target_file_size_base(self.unit.times(1));
+        options.set_max_bytes_for_level_base(self.unit.times(4));
+        // Also bounds what one step of a defragmentation rewrites on each level.
+        options.set_max_compaction_bytes(self.unit.times(4));
+        // RocksDB starts compacting when it is opened, and a full disk would end the member.
+        let free = self.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
+        options
+            .set_disable_auto_compactions(free.is_some_and(|it| it < self.unit.compaction_bytes()));
+        // Deletions also count if they are only half of the rows around them.
+        options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
+        options
+    }
 }
 
 /// The limit in RocksDB's terms, where -1 means no limit.
@@ -161,7 +175,8 @@ mod tests {
     /// Even numbers with the revisions 2 and 5, in files of the last level. The cache holds
     /// nothing, as where the filters of tens of millions of keys crowd each other out.
     fn filled() -> DB {
-        let mut options = Tuning(Cache::new_lru_cache(1)).first(Format::Two);
+        let mut options =
+            Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.first(Format::Two);
         options.create_if_missing(true);
         options.set_env(&Env::mem_env().unwrap());
         let db = DB::open(&options, "/state").unwrap();

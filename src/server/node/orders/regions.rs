@@ -13,6 +13,7 @@ use crate::{
         members::question,
         orders::membership::Membership,
         requests::read::Freshness,
+        uncancelled,
     },
     state_machine,
 };
@@ -51,14 +52,14 @@ pub struct Regions {
 }
 
 /// What is to be done before the account is changed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Move<'a> {
+#[derive(Clone, PartialEq, Eq)]
+enum Move {
     /// Nothing: leadership follows by itself.
     Nothing,
     /// The leader goes to the account's write region, if that changes.
     ToWriteRegion,
     /// The leader leaves this region.
-    OutOf(&'a str),
+    OutOf(String),
 }
 
 impl Regions {
@@ -158,7 +159,7 @@ impl Regions {
     ) -> Result<wire::Account, Error> {
         let name = &request.location_name;
         let change = |account: Option<&Account>| existing(account)?.with_offline(name);
-        self.change((who, request.force.as_ref()), Move::OutOf(name), change).await
+        self.change((who, request.force.as_ref()), Move::OutOf(name.clone()), change).await
     }
 
     /// The account with this region behind all others that are online.
@@ -210,7 +211,7 @@ impl Regions {
     async fn change(
         &self,
         (who, force): (&Who, Option<&Force>),
-        moves: Move<'_>,
+        moves: Move,
         change: impl Fn(Option<&Account>) -> Result<Account, Rejection>,
     ) -> Result<wire::Account, Error> {
         self.require_root(who, force).await?;
@@ -227,15 +228,20 @@ impl Regions {
         for _ in 0..ATTEMPTS {
             let before = self.account(Freshness::Linearizable).await?;
             let after = change(before.as_ref()).map_err(rejected)?;
-            if let Some(before) = &before {
-                if before.says_the_same(&after) {
-                    return Ok(before.to_wire());
-                }
-                self.make_way(before, &after, moves).await?;
+            if let Some(before) = before.as_ref().filter(|before| before.says_the_same(&after)) {
+                return Ok(before.to_wire());
             }
-            let set = AccountSet { account: Some(after.to_wire()) };
-            match self.membership.proposer.command(Operation::AccountSet(set)).await {
-                Ok(_) => return Ok(after.to_wire()),
+            let (own, moves, changed) = (self.clone(), moves.clone(), after.to_wire());
+            // The leader is not moved without the change of the account.
+            let set = uncancelled(async move {
+                if let Some(before) = &before {
+                    own.make_way(before, &after, moves).await?;
+                }
+                let set = AccountSet { account: Some(after.to_wire()) };
+                own.membership.proposer.command(Operation::AccountSet(set)).await
+            });
+            match set.await {
+                Ok(_) => return Ok(changed),
                 Err(error) if error == rejected(Rejection::Changed) => (),
                 Err(error) => return Err(error),
             }
@@ -252,12 +258,7 @@ impl Regions {
         }
     }
 
-    async fn make_way(
-        &self,
-        before: &Account,
-        after: &Account,
-        moves: Move<'_>,
-    ) -> Result<(), Error> {
+    async fn make_way(&self, before: &Account, after: &Account, moves: Move) -> Result<(), Error> {
         match moves {
             Move::Nothing => Ok(()),
             Move::ToWriteRegion if before.write_region() == after.write_region() => Ok(()),
@@ -269,7 +270,7 @@ impl Regions {
                     return Ok(());
                 }
                 drop(view);
-                let mut refused = rejected(Rejection::LastOnline(region.to_owned()));
+                let mut refused = rejected(Rejection::LastOnline(region));
                 for location in after.locations.iter().filter(|location| !location.offline) {
                     match self.lead_from(&location.name).await {
                         Ok(()) => return Ok(()),

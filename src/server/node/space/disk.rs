@@ -15,12 +15,18 @@ use std::{
 use nix::fcntl::{FallocateFlags, fallocate};
 use tracing::{info, warn};
 
+use crate::storage::{free_bytes, total_bytes};
+
 /// The reserve of a large disk: what the store may hold in memory and must still write (256 MiB), a
 /// compaction of files that is under way, and two segments of the log.
 const RESERVE_BYTES: u64 = 512 << 20;
 
 /// On a small disk the reserve is one part in this many.
 const RESERVE_SHARE: u64 = 8;
+
+/// Bytes that deleting and compacting write for each row of the store before any is freed: a
+/// tombstone revision, and RocksDB's deletion markers. The default reserve grows by this.
+const DELETION_BYTES_PER_ROW: u64 = 64;
 
 /// The file's part of the reserve: one in this many, and at most one segment of the log.
 const HELD_SHARE: u64 = 4;
@@ -34,15 +40,18 @@ const FILE: &str = "reserve";
 pub(super) enum Room {
     /// Less than the reserve.
     Low,
-    /// More, but too little to count as enough again after it was low.
+    /// More, but too little for the alarm to disarm itself.
     Between,
-    /// Twice the reserve.
+    /// About twice the reserve.
     Enough,
 }
 
+#[derive(Clone)]
 pub(super) struct Disk {
     dir: PathBuf,
     reserve: u64,
+    /// Whether the reserve also covers deleting all keys, and how many bytes that takes.
+    for_deletions: Option<u64>,
     /// Bytes that the file has.
     held: u64,
     /// Whether the file system can hold space at all.
@@ -52,16 +61,18 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// The disks of these places, each once; `reserve_bytes` as `--disk-reserve-bytes` has it. One
-    /// that can't be asked is not watched.
+    /// The disks of these places, the store's first, each once; `reserve_bytes` as
+    /// `--disk-reserve-bytes` has it. One that can't be asked is not watched.
     pub(super) fn all(places: &[PathBuf], reserve_bytes: i64) -> Vec<Disk> {
         let mut devices = Vec::new();
         let mut disks = Vec::new();
-        for dir in places {
+        for (position, dir) in places.iter().enumerate() {
             let Ok(place) = fs::metadata(dir) else { continue };
             if !devices.contains(&place.dev()) {
                 devices.push(place.dev());
-                disks.extend(Disk::new(dir.clone(), reserve_bytes));
+                let for_deletions = (position == 0 && reserve_bytes == 0).then_some(0);
+                let disk = Disk::new(dir.clone(), reserve_bytes);
+                disks.extend(disk.map(|disk| Disk { for_deletions, ..disk }));
             }
         }
         disks
@@ -74,9 +85,8 @@ impl Disk {
             bytes => bytes.cast_unsigned(),
         };
         let held = fs::metadata(dir.join(FILE)).map_or(0, |file| file.len());
-        let mut disk = Disk { dir, reserve, held, holds: true, free: None };
-        disk.look();
-        Some(disk)
+        let free = free_bytes(&dir).ok();
+        Some(Disk { dir, reserve, for_deletions: None, held, holds: true, free })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -88,7 +98,12 @@ impl Disk {
     }
 
     pub(super) fn reserve(&self) -> u64 {
-        self.reserve
+        self.reserve + self.for_deletions.unwrap_or(0)
+    }
+
+    /// Bytes that are free beyond the reserve now; `None` if the disk can't be asked.
+    pub(super) fn usable_now(&self) -> Option<u64> {
+        Some(free_bytes(&self.dir).ok()?.saturating_sub(self.reserve()))
     }
 
     /// At the last look.
@@ -96,10 +111,15 @@ impl Disk {
         match self.free {
             // A disk that can't be asked is no reason for an alarm.
             None => Room::Between,
-            Some(free) if free < self.reserve => Room::Low,
-            Some(free) if free < 2 * self.reserve => Room::Between,
+            Some(free) if free < self.reserve() => Room::Low,
+            Some(free) if free < self.reserve() + self.reserve => Room::Between,
             Some(_) => Room::Enough,
         }
+    }
+
+    /// Notes the number of rows in the store.
+    pub(super) fn set_rows(&mut self, rows: u64) {
+        self.for_deletions = self.for_deletions.map(|_| rows * DELETION_BYTES_PER_ROW);
     }
 
     /// Looks how much is free, and gives up or takes back what the file holds.
@@ -145,18 +165,6 @@ fn hold(path: &Path, bytes: u64) -> io::Result<()> {
         let _ = fs::remove_file(path);
         io::Error::from(error)
     })
-}
-
-/// Bytes that this process may still write.
-pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
-    let found = nix::sys::statvfs::statvfs(dir)?;
-    Ok(found.blocks_available().saturating_mul(found.fragment_size()))
-}
-
-/// Bytes that a disk has, free or not.
-pub(crate) fn total_bytes(dir: &Path) -> io::Result<u64> {
-    let found = nix::sys::statvfs::statvfs(dir)?;
-    Ok(found.blocks().saturating_mul(found.fragment_size()))
 }
 
 #[cfg(test)]

@@ -1,83 +1,152 @@
-//! Reclaiming space: that of compacted revisions, and that of the Raft log.
+//! Reclaiming the space of compacted revisions: on request, and before the alarm is raised.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
-use tracing::warn;
+use tokio::time::Instant;
+use tracing::{info, warn};
 
-use super::{Space, UNPOISONED, disk};
+use super::{Space, UNPOISONED};
 use crate::{
     mvcc::Head,
-    node::Error,
-    raft::Raft,
-    storage::{self, Storage, off_thread},
+    node::{Error, uncancelled},
+    storage::{self, Storage, Unit, free_bytes, off_thread},
 };
-
-/// Bytes of log that stay on a full disk, so that a follower that lags a little needs no snapshot.
-const LOG_BYTES_KEPT: u64 = 16 << 20;
+use base::types::Revision;
 
 /// One part in this many of the files' size is allowed for deletion markers that are rewritten.
 const MARKERS_SHARE: u64 = 16;
 
 impl Space {
-    /// Returns once compacted revisions no longer count for the quota. `false` if that can't make
-    /// room, or has failed. Files are rewritten at most once for each compaction.
-    pub(super) async fn reclaim_compacted(&self) -> bool {
-        if self.0.disk_is_low.load(Ordering::Relaxed) || self.is_alarmed() {
-            return false;
-        }
-        let Some(floor) = Head::read(&self.0.storage.snapshot()).ok().and_then(|it| it.floor)
-        else {
-            return false;
-        };
+    /// Gives back the space of deleted data, and returns when that is done. Requests are served
+    /// meanwhile. It is completed even if the caller is cancelled.
+    ///
+    /// # Errors
+    /// The disk has too little room to rewrite the files, or fails.
+    pub async fn defragment(&self) -> Result<(), Error> {
         let space = self.clone();
-        // A task of its own, so that it is completed if the client cancels its call.
-        let reclaiming = tokio::spawn(async move {
+        uncancelled(async move {
+            // A compaction is acknowledged before this member has removed its revisions.
+            if let Some(floor) = space.compaction_floor() {
+                space.0.reader.compacted(floor).await?;
+            }
+            space.rewrite_files().await
+        })
+        .await
+    }
+
+    async fn rewrite_files(&self) -> Result<(), Error> {
+        let _alone = self.0.rewriting.acquire().await.map_err(|_| Error::Stopped)?;
+        let before = self.0.storage.sizes();
+        let path = self.0.places.first().cloned().unwrap_or_default();
+        info!(
+            path = %path.display(),
+            "current-db-size-bytes" = before.on_disk,
+            "current-db-size-in-use-bytes" = before.in_use,
+            "defragmenting"
+        );
+        self.check_room_to_defragment().await?;
+        let started = Instant::now();
+        self.0.defragmentations.fetch_add(1, Ordering::Relaxed);
+        let storage = self.0.storage.clone();
+        let done = off_thread(move || storage.reclaim()).await;
+        self.0.defragmentations.fetch_sub(1, Ordering::Relaxed);
+        if !done? {
+            warn!(
+                "long reads keep the files that were replaced, and the disk has no room for more"
+            );
+            return Err(Error::NoRoomToDefragment);
+        }
+        let rows = self.0.storage.rows();
+        self.disks().iter_mut().for_each(|disk| disk.set_rows(rows));
+        self.estimate().admitted = u64::MAX;
+        let (after, took) = (self.0.storage.sizes(), started.elapsed());
+        if let Some(count) = &*self.0.defragmented.lock().expect(UNPOISONED) {
+            count(took);
+        }
+        info!(
+            path = %path.display(),
+            "current-db-size-bytes-diff" = difference(after.on_disk, before.on_disk),
+            "current-db-size-bytes" = after.on_disk,
+            "current-db-size-in-use-bytes-diff" = difference(after.in_use, before.in_use),
+            "current-db-size-in-use-bytes" = after.in_use,
+            took = ?took,
+            "finished defragmenting directory"
+        );
+        Ok(())
+    }
+
+    /// Gives back the space of deleted data if it is at least `threshold_bytes`.
+    pub async fn defragment_at_start(&self, threshold_bytes: u64) {
+        let sizes = self.0.storage.sizes();
+        if sizes.on_disk.saturating_sub(sizes.in_use) < threshold_bytes {
+            info!(
+                "current-db-size-bytes" = sizes.on_disk,
+                "current-db-size-in-use-bytes" = sizes.in_use,
+                "bootstrap-defrag-threshold-bytes" = threshold_bytes,
+                "Skipping defragmentation"
+            );
+        } else if let Err(error) = self.defragment().await {
+            warn!(%error, "could not give back space at the start");
+        }
+    }
+
+    /// Defragmentations under way.
+    pub fn defragmentations(&self) -> i64 {
+        self.0.defragmentations.load(Ordering::Relaxed)
+    }
+
+    /// Has `count` called with the time that each defragmentation takes.
+    pub fn count_defragmentations(&self, count: impl Fn(Duration) + Send + Sync + 'static) {
+        *self.0.defragmented.lock().expect(UNPOISONED) = Some(Box::new(count));
+    }
+
+    /// Returns once compacted revisions take no space. `false` if there are none, or that has
+    /// failed. Files are rewritten at most once for each compaction.
+    pub(super) async fn reclaim_compacted(&self) -> bool {
+        let Some(floor) = self.compaction_floor() else { return false };
+        let space = self.clone();
+        let reclaiming = uncancelled(async move {
             let _alone = space.0.reclaiming.acquire().await.map_err(|_| Error::Stopped)?;
             if *space.0.reclaimed.lock().expect(UNPOISONED) >= Some(floor) {
                 return Ok(());
             }
             space.0.reader.compacted(floor).await?;
             *space.0.reclaimed.lock().expect(UNPOISONED) = Some(floor);
-            let done = space.defragment().await;
+            let done = space.rewrite_files().await;
             done.inspect_err(|error| warn!(%error, "could not reclaim compacted revisions"))
         });
-        matches!(reclaiming.await, Ok(Ok(())))
+        reclaiming.await.is_ok()
     }
 
-    /// Truncates the log on a full disk, as far as no connected follower needs it.
-    pub(super) async fn cut_log(&self, raft: &Raft) {
-        // A witness may hold the only copy of an entry.
-        if raft.is_witness(raft.id()) {
-            return;
-        }
-        let Some(excess) = raft.log().excess(LOG_BYTES_KEPT) else { return };
-        let followers = raft.followers().unwrap_or_default();
-        let lag = followers.values().filter(|it| it.connected).map(|it| it.lag).max();
-        let upto = excess.min(raft.applied().index().saturating_sub(lag.unwrap_or(0)));
-        // The purge goes only as far as the last flush; the next turn does the rest.
-        raft.flush_and_purge().await;
-        raft.purge(upto).await;
+    fn compaction_floor(&self) -> Option<Revision> {
+        Head::read(&self.0.storage.snapshot()).ok()?.floor
     }
 
-    /// Rewriting needs room for the rows that remain, not for those that were removed.
-    pub(super) async fn check_room_to_defragment(&self) -> Result<(), Error> {
+    /// Rewriting needs room for one step, or for all rows that remain if that is less.
+    async fn check_room_to_defragment(&self) -> Result<(), Error> {
         let Some(dir) = self.0.places.first() else { return Ok(()) };
         let files = self.0.storage.file_bytes();
-        let Some(free) = disk::free_bytes(dir).ok().filter(|free| *free < files) else {
-            return Ok(());
-        };
-        let storage = self.0.storage.clone();
-        let needed = off_thread(move || live_bytes(&storage)).await? + files / MARKERS_SHARE;
-        if free < needed {
-            warn!(free, needed, "the disk has no room to rewrite the files");
+        let step = Unit::of(dir).compaction_bytes().min(files);
+        let Some(free) = free_bytes(dir).ok().filter(|free| *free < step) else { return Ok(()) };
+        let (storage, markers) = (self.0.storage.clone(), files / MARKERS_SHARE);
+        if !off_thread(move || rows_fit(&storage, free.saturating_sub(markers))).await? {
+            warn!(free, needed = step, "the disk has no room to rewrite the files");
             return Err(Error::NoRoomToDefragment);
         }
         Ok(())
     }
 }
 
-/// Bytes of all rows that have not been removed, before compression. Reads them all.
-fn live_bytes(storage: &Storage) -> Result<u64, storage::Error> {
+/// Whether the rows that have not been removed take at most `room` bytes before compression.
+fn rows_fit(storage: &Storage, mut room: u64) -> Result<bool, storage::Error> {
     let snapshot = storage.snapshot();
-    snapshot.export().map(|chunk| Ok(chunk?.len() as u64)).sum()
+    for chunk in snapshot.export() {
+        let Some(rest) = room.checked_sub(chunk?.len() as u64) else { return Ok(false) };
+        room = rest;
+    }
+    Ok(true)
+}
+
+fn difference(after: u64, before: u64) -> i64 {
+    after.cast_signed().wrapping_sub(before.cast_signed())
 }

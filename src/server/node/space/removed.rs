@@ -11,8 +11,7 @@ impl Space {
     /// members of all releases apply it alike.
     pub(super) async fn disarm_removed(&self, raft: &Raft) {
         let alarms = self.0.alarms.borrow().clone();
-        let leads = raft.leadership().borrow().leader == Some(raft.id());
-        if !leads || alarms.iter().next().is_none() {
+        if !raft.leads() || alarms.iter().next().is_none() {
             return;
         }
         // A store that can't be read also fails the next write, and that ends the member.

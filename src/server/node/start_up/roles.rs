@@ -52,11 +52,14 @@ pub(crate) fn keep_log(
     raft: Raft,
     storage: Storage,
     log: Meter,
+    space: &crate::node::Space,
 ) -> BoxFuture<'static, ()> {
-    let bytes_max = match options.labels.role() {
-        Role::Voter | Role::Read => retain::LOG_BYTES_MAX,
-        Role::Witness => witness::log_bytes_max(options),
+    let (bytes_max, space) = match options.labels.role() {
+        Role::Voter | Role::Read => {
+            (retain::log_bytes_max(options.places.last()), Some(space.clone()))
+        }
+        Role::Witness => (witness::log_bytes_max(options), None),
     };
     let (log_dir, settings) = (options.places.last().cloned(), options.settings);
-    Retainer { raft, storage, log, log_dir, settings, bytes_max }.run().boxed()
+    Retainer { raft, storage, log, log_dir, settings, bytes_max, space }.run().boxed()
 }

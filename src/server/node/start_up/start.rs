@@ -107,7 +107,7 @@ impl Running {
         let jobs = [
             jobs::keep_leases(handles.keeper.clone(), raft.clone()).boxed(),
             jobs::reconcile_members(raft.clone(), members.clone()).boxed(),
-            roles::keep_log(&options, raft.clone(), storage.clone(), meter),
+            roles::keep_log(&options, raft.clone(), storage.clone(), meter, &handles.node.space),
             witness::run(raft.clone(), handles.leader, handles.placement.clone()).boxed(),
             told.compactions.run(storage, raft.clone()).boxed(),
             introduce(handles.node.clone(), raft.clone(), members.clone(), introduction).boxed(),

@@ -79,9 +79,10 @@ impl Saver {
             let (out, size) = exchange::save(&snapshot, out)?;
             let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?.file;
             file.seek(SeekFrom::Start(0))?;
-            Ok((file, size, version))
+            // The slot is taken until the file is gone, also if the caller was cancelled.
+            Ok((file, size, version, slot))
         });
-        let (file, size, storage_version) = written.await.map_err(unsaved)?;
+        let (file, size, storage_version, slot) = written.await.map_err(unsaved)?;
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
         let digest = Some(Sha256::new());
         Ok(Saved { file, size, sent: 0, digest, storage_version, begun, _slot: slot })

@@ -3,10 +3,10 @@
 use std::{path::PathBuf, time::Duration};
 
 use crate::{
-    node::space,
+    node::space::{self, Space},
     raft::Raft,
     settings::Settings,
-    storage::{Storage, off_thread},
+    storage::{Storage, Unit, off_thread},
 };
 use base::log::Meter;
 
@@ -22,7 +22,10 @@ const USUAL_ENTRIES: u64 = 10_000;
 
 /// Bytes that the log may take on disk, the newest segments aside: what a member that was away can
 /// still be sent entry by entry. Much more than that, and a snapshot is quicker.
-pub(crate) const LOG_BYTES_MAX: u64 = 1 << 30;
+const LOG_BYTES_MAX: u64 = 1 << 30;
+
+/// On a small disk the log of a member with keys takes at most one part in this many.
+const DISK_SHARE: u64 = 8;
 
 /// For a member that catches up, the log may take one part in this many of the disk's free space.
 const FREE_SHARE: u64 = 2;
@@ -36,6 +39,8 @@ pub(crate) struct Retainer {
     pub(crate) log_dir: Option<PathBuf>,
     pub(crate) settings: Settings,
     pub(crate) bytes_max: u64,
+    /// `None` for a witness, which may hold the only copy of an entry.
+    pub(crate) space: Option<Space>,
 }
 
 impl Retainer {
@@ -45,15 +50,16 @@ impl Retainer {
         let Retainer { raft, storage, settings, .. } = &self;
         // What was replayed at the start is not durable yet, and would be replayed again.
         let mut flushed = storage.durable().map_or(0, |id| id.index);
+        // openraft purges only as far as its last snapshot.
+        let mut purgeable = flushed;
         let mut lagging = Default::default();
         while !raft.is_stopped() {
             tokio::time::sleep(TURN).await;
             let is_awaited = raft.is_log_awaited(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
             let due = is_enough(entries, self.log.bytes_after(flushed), settings.snapshot_count);
-            let excess = self.log.excess(self.bytes_max(is_awaited));
-            let durable = storage.durable().map_or(0, |id| id.index);
-            let is_full = excess.is_some_and(|upto| upto > durable);
+            let excess = self.log.excess(self.bytes_max(is_awaited)).max(self.excess_if_tight());
+            let is_full = excess.is_some_and(|upto| upto > purgeable);
             if due || is_full {
                 flushed = raft.applied().index();
                 if is_awaited && !is_full {
@@ -61,6 +67,7 @@ impl Retainer {
                     // A store that fails here also fails the next write, and that ends the member.
                     let _ = off_thread(move || storage.flush()).await;
                 } else {
+                    purgeable = flushed;
                     raft.flush_and_purge().await;
                 }
             }
@@ -68,6 +75,17 @@ impl Retainer {
                 raft.purge(upto).await;
             }
         }
+    }
+
+    /// On a nearly full disk, the index up to which entries should go: all but the newest segment,
+    /// as far as no connected follower needs them.
+    fn excess_if_tight(&self) -> Option<u64> {
+        let dir =
+            self.log_dir.as_deref().filter(|_| self.space.as_ref().is_some_and(Space::is_tight));
+        let excess = self.log.excess(Unit::of(dir?).times(2))?;
+        let followers = self.raft.followers().unwrap_or_default();
+        let lag = followers.values().filter(|it| it.connected).map(|it| it.lag).max();
+        Some(excess.min(self.raft.applied().index().saturating_sub(lag.unwrap_or(0))))
     }
 
     /// A member that is sent the whole state needs all that is written meanwhile, and then all that
@@ -80,6 +98,12 @@ impl Retainer {
         let free = self.log_dir.as_deref().and_then(|dir| space::free_bytes(dir).ok());
         bytes_max(self.bytes_max, self.storage.sizes().on_disk, self.log.bytes(), free)
     }
+}
+
+/// Bytes that the log of a member with keys may take on the disk of this directory.
+pub(crate) fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
+    let disk = dir.and_then(|dir| space::disk_bytes(dir).ok()).filter(|bytes| *bytes > 0);
+    disk.map_or(LOG_BYTES_MAX, |disk| LOG_BYTES_MAX.min(disk / DISK_SHARE))
 }
 
 /// Whether so many entries since the last flush, with so many bytes, call for the next one.

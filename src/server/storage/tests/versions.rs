@@ -159,7 +159,7 @@ proptest! {
             match afterwards {
                 Afterwards::GoOn => (),
                 Afterwards::Flush => storage.flush().unwrap(),
-                Afterwards::Compact => storage.reclaim().unwrap(),
+                Afterwards::Compact => assert!(storage.reclaim().unwrap()),
                 Afterwards::Reopen => {
                     drop(storage);
                     storage = open(place.path());

@@ -109,7 +109,12 @@ impl Passage {
             // Its revision is the source's: API servers take it from a key outside the prefix.
             Operation::Compact(_) => {}
             Operation::LeaseGrant(_) => return Ok(None),
-            Operation::LeaseRevoke(revoke) => return self.revoke(caller, *revoke).await,
+            Operation::LeaseRevoke(revoke) => {
+                // The lease is revoked at the source and here, or at neither.
+                let (own, caller, revoke) = (self.clone(), caller.clone(), *revoke);
+                let both = async move { own.revoke(&caller, revoke).await };
+                return crate::node::uncancelled(both).await;
+            }
             _ => return Err(refused(Refused::Users)),
         }
         self.write_there(caller, operation).await.map(Some)
