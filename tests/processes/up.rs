@@ -120,6 +120,7 @@ fn a_cluster_comes_up_verifies_comes_back_and_leaves_nothing() {
     for name in pairs.iter().chain(&peers) {
         expected.extend([format!("{name}.crt"), format!("{name}.key")]);
     }
+    expected.extend(["client-ca.crt", "peer-ca.crt", "peer-ca.key"].map(str::to_owned));
     expected.sort();
     let entries = std::fs::read_dir(cluster.path("")).unwrap();
     let mut found: Vec<String> =

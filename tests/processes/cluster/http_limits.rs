@@ -11,16 +11,15 @@ use testkit::members::Cluster;
 #[tokio::test]
 async fn the_limit_that_closed_a_connection_is_logged() {
     let cluster = Cluster::start(1).await;
-    // Empty settings, and a header block with 160,000 references to one entry of HPACK's table.
-    let continuation = [&b"\0\x3e\x80\x09\0\0\0\0\x01"[..], &[0x90; 16_000]].concat();
+    // Empty settings, a `POST`, and a thousand empty DATA frames.
     let http2 = [
-        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\0\0\0\0\x01\x82"[..],
-        &continuation.repeat(10),
-        b"\0\0\0\x09\x04\0\0\0\x01",
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"[..],
+        b"\0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x04\x05/none\x01\x01x",
+        &b"\0\0\0\0\0\0\0\0\x01".repeat(1000),
     ];
     let http1 = [&b"GET /health HTTP/1.1\r\n"[..], &b"a: b\r\n".repeat(5000), b"\r\n"];
     for (sent, limit) in
-        [(http2.concat(), "header_list_way_too_large"), (http1.concat(), "header_too_large")]
+        [(http2.concat(), "too_many_data_frames"), (http1.concat(), "header_too_large")]
     {
         let mut socket = TcpStream::connect(cluster.client_address(0)).await.unwrap();
         // The member may close the connection before it has read all.
