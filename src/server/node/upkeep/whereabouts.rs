@@ -196,6 +196,9 @@ impl Traveller {
         for (name, urls) in &self.advertised.cluster {
             let named = members.rows.iter().filter(|row| row.member.name == *name);
             for row in named {
+                // Further addresses are kept only for a known member, and the task that makes
+                // members known may not have run yet.
+                super::introduce::set_addresses(self.raft.peers(), &row.member);
                 let urls = urls.iter().filter_map(|url| url.parse().ok()).collect();
                 self.raft.seek_at(MemberId(row.member.id), urls);
             }
