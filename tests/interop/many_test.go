@@ -83,5 +83,5 @@ func TestOneConnectionKeepsManyLeasesAndWatchesOverALeadersLoss(t *testing.T) {
 			t.Fatalf("watch %d got no event", at)
 		}
 	}
-	expect(t, "leases that the client has given up", ended.Load(), 0)
+	expect(t, "leases that the client has given up", ended.Load(), int64(0))
 }
