@@ -54,7 +54,8 @@ interop: ## Go clientv3 and etcdctl against the server, and moves from and to et
 		&& ETCD=$$peers/etcd ETCDCTL=$$peers/etcdctl ORRERY_BIN=$$server go test -count=1 -parallel 4 -timeout 40m ./...
 
 interop-older: ## connecting, moving and adopting with etcd 3.4, 3.5 and 3.6 as the source
-	peers=$(PEERS) && tests/interop/older.sh $(TESTED_BIN) $$peers 20
+	peers=$(PEERS) && server=$(TESTED_BIN) && tests/interop/older.sh $$server $$peers \
+		&& tests/interop/older.sh $$server $$peers 20
 
 many-leases: ## 100,000 leases and 100,000 watches on one connection, over a leader's loss
 	peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tests/interop && ORRERY_MANY=100000 \

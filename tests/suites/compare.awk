@@ -1,7 +1,8 @@
 # Compares the results of a suite on etcd (first file) and on Orrery (second file).
 #
-# Fails if a test has different results, is missing on one side, or if no test passed; with
-# strict=1 also if any test did not pass. Tests with the same name are numbered in their order.
+# Fails if a test has different results or is missing on one side, unless it passes on Orrery, or
+# if no test passed on both; with strict=1 also if any test did not pass on both. Tests with the
+# same name are numbered in their order.
 BEGIN { FS = "\t" }
 {
     side = FILENAME == ARGV[1] ? "etcd" : "orrery"
@@ -15,7 +16,9 @@ END {
         name = names[at]
         theirs = ("etcd", name) in result ? result["etcd", name] : "not run"
         ours = ("orrery", name) in result ? result["orrery", name] : "not run"
-        if (theirs != ours) {
+        if (theirs != ours && ours == "pass") {
+            printf "passes only on Orrery: %s: %s on etcd\n", name, theirs
+        } else if (theirs != ours) {
             differing++
             printf "DIFFERENT %s: %s on etcd, %s on Orrery\n", name, theirs, ours
         } else {

@@ -63,7 +63,8 @@ one_suite() {
     [ -n "$orrery" ] || exit 0
     isolated true || { echo "SKIPPED $1: network namespaces cannot be created"; exit; }
     local status=0
-    run_on "$1" etcd "$peers/etcd" || status=1
+    # A suite that aborts on etcd leaves tests without a result, which then must pass on Orrery.
+    run_on "$1" etcd "$peers/etcd" || true
     run_on "$1" orrery "$orrery" || status=1
     awk -v suite="$1" -v strict="$strict" -f "$here/compare.awk" \
         "$cache/etcd/results" "$cache/orrery/results" || status=1
