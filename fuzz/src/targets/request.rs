@@ -15,7 +15,7 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use futures::{executor::block_on, stream};
+use futures::stream;
 use prost::Message;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -336,4 +336,10 @@ pub(super) fn survives<M: Message + Default + PartialEq>(message: &M) {
     let decoded = M::decode(encoded.clone()).expect("what was encoded here decodes");
     assert!(decoded == *message, "it has become something else");
     assert_eq!(decoded.encode_to_vec(), encoded);
+}
+
+/// Runs a call to its end. The gate reads the requests of a stream in a task of its own.
+fn block_on<T>(call: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.expect("a runtime without I/O can be built").block_on(call)
 }
