@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -23,6 +24,9 @@ var adoptionRefusals = []string{
 	"a key is put twice", "a key is put and deleted",
 	"is a learner with updated peer URLs", "is not one in Raft's configuration",
 }
+
+// Matches the start of a state up to the id of the member that has it.
+var ownID = regexp.MustCompile(`^(cluster \w+), member \w+`)
 
 // Elections that an adopted cluster may have had beyond those of the restarted etcd.
 const electionsMax = 50
@@ -56,6 +60,8 @@ func TestAdoptionTakesWhatEtcdStartsWith(t *testing.T) {
 // observation is what clients find in a cluster.
 type observation struct {
 	state string
+	// The voters' states without their member ids, each once.
+	distinct []string
 	// The lowest and the highest term in the headers.
 	termMin, termMax uint64
 }
@@ -102,7 +108,13 @@ func (s *scenario) adoptOrRefuse() bool {
 
 func (s *scenario) expectAdopted(etcds observation) {
 	ours := s.observe()
-	if ours.state != etcds.state {
+	if len(etcds.distinct) > 1 {
+		// Seen with etcd 3.6.17 after a restore and a kill. The adopted cluster must agree on one member's state.
+		s.t.Log("etcd's members differ from each other")
+		if len(ours.distinct) != 1 || !slices.Contains(etcds.distinct, ours.distinct[0]) {
+			s.t.Fatalf("ours:\n%sis that of none of etcd's members:\n%s", ours.state, etcds.state)
+		}
+	} else if ours.state != etcds.state {
 		s.t.Fatalf("the states differ\nonly ours:\n%sonly etcd's:\n%s",
 			linesMissing(ours.state, etcds.state), linesMissing(etcds.state, ours.state))
 	}
@@ -150,6 +162,9 @@ func (s *scenario) observe() observation {
 			}
 			return err
 		})
+		if plain := ownID.ReplaceAllString(state, "$1"); !slices.Contains(found.distinct, plain) {
+			found.distinct = append(found.distinct, plain)
+		}
 		for line := range strings.Lines(state) {
 			found.state += m.Name + ": " + line
 		}
