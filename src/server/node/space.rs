@@ -22,7 +22,6 @@ use tokio::{
 use tracing::{info, warn};
 
 use self::disk::{Disk, Room};
-pub(crate) use crate::storage::{free_bytes, total_bytes as disk_bytes};
 use crate::{
     alarm::{Alarm, Alarms, Kind},
     node::{
@@ -166,10 +165,11 @@ impl Space {
 
     /// Looks after the space until Raft has ended.
     pub(crate) async fn watch(self, raft: Raft) {
-        let (mut before, mut room) = (self.0.storage.sizes(), Room::Enough);
+        let mut before = self.0.storage.sizes();
+        let mut room = self.check_disks(Room::Enough).await;
         while !raft.is_stopped() {
-            room = self.look_at_disks(room).await;
             tokio::time::sleep(TURN).await;
+            room = self.check_disks(room).await;
             let now = self.0.storage.sizes();
             let is_full = self.quota().is_some_and(|quota| now.on_disk >= quota);
             // A store that has not grown since the alarm was disarmed is left alone, as in etcd.
@@ -188,12 +188,12 @@ impl Space {
     }
 
     /// Whether a disk is within twice its reserve of being full.
-    pub(crate) fn is_tight(&self) -> bool {
+    pub(crate) fn is_disk_nearly_full(&self) -> bool {
         self.disks().iter().any(|disk| disk.free().is_some() && disk.room() < Room::Enough)
     }
 
     /// Returns the room on the fullest disk, and logs how it differs from `before`.
-    async fn look_at_disks(&self, before: Room) -> Room {
+    async fn check_disks(&self, before: Room) -> Room {
         let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());
         let (disks, room) = off_thread(move || {
             for disk in &mut disks {
@@ -223,6 +223,7 @@ impl Space {
         warn!(
             "quota-size-bytes" = self.0.settings.quota_backend_bytes,
             "current-db-size-bytes" = sizes.on_disk,
+            disk_usable_bytes = self.usable_bytes(),
             "message exceeded backend quota; raising alarm"
         );
         if let Err(error) = self.propose(AlarmAction::Activate, self.alarm()).await {
@@ -265,7 +266,7 @@ impl Space {
         let mut estimate = self.estimate();
         if !estimate.fits(cost, quota) || estimate.at.elapsed() >= SIZE_FRESH_FOR {
             let on_disk = self.0.storage.sizes().on_disk;
-            let usable = self.disks().iter().filter_map(Disk::usable_now).min().unwrap_or(u64::MAX);
+            let usable = self.usable_bytes().unwrap_or(u64::MAX);
             *estimate = Estimate { on_disk, usable, at: Instant::now(), admitted: 0 };
         }
         let fits = estimate.fits(cost, quota);
@@ -273,6 +274,11 @@ impl Space {
             estimate.admitted += cost;
         }
         fits
+    }
+
+    /// Bytes that are free beyond the reserve on the fullest disk; `None` if no disk is watched.
+    fn usable_bytes(&self) -> Option<u64> {
+        self.disks().iter().filter_map(Disk::usable_now).min()
     }
 
     /// Bytes that the store may take; `None` for no limit.

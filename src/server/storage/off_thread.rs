@@ -17,7 +17,12 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
     if !has_threads() {
         return work();
     }
-    match task::spawn_blocking(|| giving_way(work)).await {
+    joined(task::spawn_blocking(|| giving_way(work))).await
+}
+
+/// Returns the result of a task that nothing aborts, or resumes its panic.
+pub(crate) async fn joined<T>(task: task::JoinHandle<T>) -> T {
+    match task.await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => panic::resume_unwind(panic),

@@ -73,6 +73,13 @@ pub(crate) fn total_bytes(dir: &Path) -> io::Result<u64> {
     Ok(total(&statvfs(dir)?))
 }
 
+/// One part in `parts` of the disk of a directory, in bytes, and at most `max_bytes`, which is also
+/// the result if the size is unknown or reported as 0.
+pub(crate) fn share_of_disk(dir: &Path, parts: u64, max_bytes: u64) -> u64 {
+    let total = total_bytes(dir).ok().filter(|bytes| *bytes > 0);
+    total.map_or(max_bytes, |total| max_bytes.min(total / parts))
+}
+
 fn free(disk: &Statvfs) -> u64 {
     disk.blocks_available().saturating_mul(disk.fragment_size())
 }
@@ -92,5 +99,11 @@ mod tests {
             [0, 1, 128, 600, 4096, 1 << 20].map(unit),
             [32768, 256, 1024, 4800, 32768, 32768]
         );
+    }
+
+    #[test]
+    fn a_disk_that_reports_no_size_does_not_limit_a_share() {
+        assert_eq!(total_bytes(Path::new("/proc")).unwrap(), 0);
+        assert_eq!(share_of_disk(Path::new("/proc"), 4, 1000), 1000);
     }
 }

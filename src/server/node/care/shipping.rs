@@ -16,8 +16,8 @@ use super::{Care, timeline::TICK};
 use crate::{
     backup::{self, Line, Name, Target},
     cluster::Role,
-    node::{Error, space},
-    storage::off_thread,
+    node::Error,
+    storage::{free_bytes, off_thread},
 };
 use base::{
     proto::{
@@ -178,7 +178,7 @@ impl Care {
                 Progress { .. } => self.0.timeline.at(now_ms() - KEPT_MS),
             };
             kept = wanted.map_or(kept, |mark| mark.id());
-            let free = parts.places.last().and_then(|dir| space::free_bytes(dir).ok());
+            let free = parts.places.last().and_then(|dir| free_bytes(dir).ok());
             let room = KEPT_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SHARE);
             parts.raft.keep_log_after(
                 Some(kept).filter(|it| parts.raft.log().bytes_after(it.index) <= room),

@@ -6,11 +6,7 @@ use super::{
     posts::Posts,
     trouble::Trouble,
 };
-use crate::{
-    connection::Rejection,
-    node::{Freshness, space::free_bytes},
-    state_machine,
-};
+use crate::{connection::Rejection, node::Freshness, state_machine, storage::free_bytes};
 use base::proto::connect::{ClusterReport, Stage, StandbyReport};
 
 impl Posts {

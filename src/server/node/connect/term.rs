@@ -7,6 +7,7 @@
 use tracing::info;
 
 use super::{duty::Duty, trouble::Trouble};
+use crate::node::uncancelled;
 use base::proto::etcdserverpb::ResponseHeader;
 
 impl Duty {
@@ -18,8 +19,8 @@ impl Duty {
         if self.check_term(there).is_err() {
             let (raft, term) = (self.parts.raft.clone(), there.raft_term);
             info!(name = self.begun.name, term, "holding an election to reach the source's term");
-            // In a task of its own: this one is dropped as soon as the member does not lead.
-            let _ = tokio::spawn(async move { raft.raise_term(term).await }).await;
+            // This task is dropped as soon as the member does not lead.
+            uncancelled(async move { raft.raise_term(term).await }).await;
         }
         self.check_term(there)
     }

@@ -15,9 +15,9 @@ use crate::{
         Options,
         leader::{jobs, placement::Placement},
         members::ask::Leader,
-        space,
     },
     raft::{CAUGHT_UP_WITHIN, Leadership, Raft},
+    storage::share_of_disk,
 };
 use base::proto::peer::LogShared;
 
@@ -86,6 +86,5 @@ async fn tell(raft: &Raft) {
 /// Whatever other members lack, the log of a witness must not fill its disk.
 pub(crate) fn log_bytes_max(options: &Options) -> u64 {
     let log = options.places.last();
-    let disk = log.and_then(|log| space::disk_bytes(log).ok());
-    disk.map_or(LOG_BYTES_MAX, |disk| LOG_BYTES_MAX.min(disk / LOG_SHARE))
+    log.map_or(LOG_BYTES_MAX, |log| share_of_disk(log, LOG_SHARE, LOG_BYTES_MAX))
 }

@@ -17,8 +17,8 @@ use tracing::{info, warn};
 
 use crate::storage::{free_bytes, total_bytes};
 
-/// The reserve of a large disk: what the store may hold in memory and must still write (256 MiB), a
-/// compaction of files that is under way, and two segments of the log.
+/// The reserve of a large disk: room for a RocksDB compaction that is under way, and for flushes
+/// and log segments beside it. [`crate::storage::Unit`] has their sizes.
 const RESERVE_BYTES: u64 = 512 << 20;
 
 /// On a small disk the reserve is one part in this many.

@@ -3,10 +3,10 @@
 use std::{path::PathBuf, time::Duration};
 
 use crate::{
-    node::space::{self, Space},
+    node::Space,
     raft::Raft,
     settings::Settings,
-    storage::{Storage, Unit, off_thread},
+    storage::{Storage, Unit, free_bytes, off_thread, share_of_disk},
 };
 use base::log::Meter;
 
@@ -80,8 +80,10 @@ impl Retainer {
     /// On a nearly full disk, the index up to which entries should go: all but the newest segment,
     /// as far as no connected follower needs them.
     fn excess_if_tight(&self) -> Option<u64> {
-        let dir =
-            self.log_dir.as_deref().filter(|_| self.space.as_ref().is_some_and(Space::is_tight));
+        let dir = self
+            .log_dir
+            .as_deref()
+            .filter(|_| self.space.as_ref().is_some_and(Space::is_disk_nearly_full));
         let excess = self.log.excess(Unit::of(dir?).times(2))?;
         let followers = self.raft.followers().unwrap_or_default();
         let lag = followers.values().filter(|it| it.connected).map(|it| it.lag).max();
@@ -95,15 +97,14 @@ impl Retainer {
         if !is_awaited {
             return self.bytes_max;
         }
-        let free = self.log_dir.as_deref().and_then(|dir| space::free_bytes(dir).ok());
+        let free = self.log_dir.as_deref().and_then(|dir| free_bytes(dir).ok());
         bytes_max(self.bytes_max, self.storage.sizes().on_disk, self.log.bytes(), free)
     }
 }
 
 /// Bytes that the log of a member with keys may take on the disk of this directory.
 pub(crate) fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
-    let disk = dir.and_then(|dir| space::disk_bytes(dir).ok()).filter(|bytes| *bytes > 0);
-    disk.map_or(LOG_BYTES_MAX, |disk| LOG_BYTES_MAX.min(disk / DISK_SHARE))
+    dir.map_or(LOG_BYTES_MAX, |dir| share_of_disk(dir, DISK_SHARE, LOG_BYTES_MAX))
 }
 
 /// Whether so many entries since the last flush, with so many bytes, call for the next one.

@@ -11,8 +11,8 @@ use crate::{
     backup::{self, Error, Goal, Name, Plan, Restoration},
     cluster::Role,
     mvcc,
-    node::{care::Unanswered, space},
-    storage::{Place, Snapshot, Storage, off_thread},
+    node::care::Unanswered,
+    storage::{Place, Snapshot, Storage, free_bytes, off_thread},
 };
 use base::proto::{care::care_asked::Question, mark::now_ms};
 
@@ -141,7 +141,7 @@ impl Shipper<'_> {
         // What a process has left that was killed.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).map_err(|error| lacking(&error))?;
-        let (free, needed) = (space::free_bytes(&dir).unwrap_or(u64::MAX), bytes * 2 + ROOM_BYTES);
+        let (free, needed) = (free_bytes(&dir).unwrap_or(u64::MAX), bytes * 2 + ROOM_BYTES);
         if free < needed {
             return Err(lacking(&format!("{needed} bytes are needed, and {free} are free")));
         }

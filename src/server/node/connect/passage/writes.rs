@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Passage, RETRY, Ticket, Way, refused};
 use crate::{
     connection::Rejection as Refused,
-    node::{Caller, Error, Freshness, Operation},
+    node::{Caller, Error, Freshness, Operation, uncancelled},
     source::{self, Link},
     state_machine::{Compacted, Rejection, Reply},
 };
@@ -89,7 +89,7 @@ impl Passage {
                     let passing =
                         self.clone().pass(ticket, operation.clone(), view.keys().revision());
                     drop(view);
-                    tokio::spawn(passing).await.map_err(|_| Error::Stopped)?
+                    uncancelled(passing).await
                 }
             };
             match written {
