@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, DeleteOptions, GetOptions,
-    Txn, TxnOp,
+    AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, DeleteOptions, Error,
+    GetOptions, Txn, TxnOp,
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
@@ -96,11 +96,28 @@ impl Drop for OnDisks {
 }
 
 /// Deletes a prefix and compacts. Returns the number of keys deleted.
+///
+/// On a busy machine, deleting a hundred thousand keys can outlast the server's request timeout.
+/// The deletion is applied all the same, so its result is read from the store.
 async fn delete(client: &mut Client, prefix: &str) -> usize {
-    let deleted = client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await.unwrap();
+    let counted = Some(GetOptions::new().with_prefix().with_count_only());
+    let before = client.get(prefix, counted.clone()).await.unwrap().count();
+    let is_timeout = |error: &Error| error.to_string().contains("request timed out");
+    match client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await {
+        Ok(deleted) => assert_eq!(deleted.deleted(), before),
+        Err(error) => assert!(is_timeout(&error), "{error}"),
+    }
+    let end = Instant::now() + PATIENCE;
+    let after = loop {
+        match client.get(prefix, counted.clone()).await {
+            Ok(after) => break after,
+            Err(error) => assert!(is_timeout(&error) && Instant::now() < end, "{error}"),
+        }
+    };
+    assert_eq!(after.count(), 0);
     let physical = CompactionOptions::new().with_physical();
-    client.compact(deleted.header().unwrap().revision(), Some(physical)).await.unwrap();
-    usize::try_from(deleted.deleted()).unwrap()
+    client.compact(after.header().unwrap().revision(), Some(physical)).await.unwrap();
+    usize::try_from(before).unwrap()
 }
 
 async fn count(client: &mut Client) -> usize {
