@@ -2,6 +2,7 @@
 //! way. What an account may say and who leads by it is tested beside the code, in
 //! `src/base/region/`.
 
+mod cancelled;
 mod may_lead;
 mod recovery;
 mod roles;

@@ -5,6 +5,9 @@ use std::time::Duration;
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, GetOptions, LockOptions};
 use tokio::time::{Instant, sleep, timeout};
 
+use base::proto::throughput::{
+    BudgetsSet, ThroughputShowRequest, throughput_client::ThroughputClient,
+};
 use testkit::members::{Cluster, Setup};
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -69,4 +72,25 @@ async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
     client.put("key", too_large, None).await.unwrap_err();
     let listed = client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap();
     assert_eq!(listed.alarms().len(), 1);
+}
+
+/// Setting the first budgets takes two commands: one raises the format, the other sets them.
+#[tokio::test]
+async fn a_cancelled_change_of_budgets_is_completed() {
+    let cluster = Cluster::start(3).await;
+    let budgets = r#"{"containers": [{"name": "EtcdData", "throughput": 400}]}"#;
+    let set = BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), version: 0 };
+    let end = Instant::now() + PATIENCE;
+    // On a busy machine the change may be refused, which a cancelled call does not learn.
+    loop {
+        let leader = cluster.leader().await;
+        let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
+        cancel(&cluster, leader, client.set(set.clone())).await;
+        sleep(Duration::from_millis(500)).await;
+        let shown = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
+        if shown.in_force.unwrap().budgets == set.budgets {
+            break;
+        }
+        assert!(Instant::now() < end, "no cancelled change was completed");
+    }
 }

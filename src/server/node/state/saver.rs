@@ -178,3 +178,30 @@ impl Seek for Guarded {
         self.file.seek(to)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures::FutureExt;
+    use tokio::runtime::Builder;
+
+    use super::*;
+    use crate::storage::Place;
+
+    #[test]
+    fn a_cancelled_save_keeps_its_slot_until_its_file_is_written() {
+        let runtime = Builder::new_multi_thread().max_blocking_threads(1).build().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let saver = Saver::new(Storage::open(Place::Memory).unwrap(), Some(dir.path().to_owned()));
+        // The only blocking thread is busy, so the file is not written yet.
+        let (release, released) = mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        runtime.block_on(async {
+            assert!(saver.save().now_or_never().is_none());
+            assert_eq!(saver.slots.available_permits(), SAVED_MAX - 1);
+            drop(release);
+            drop(saver.slots.acquire_many(SAVED_MAX.try_into().unwrap()).await.unwrap());
+        });
+    }
+}

@@ -1,0 +1,36 @@
+//! Changes of regions whose clients cancel them while the leader is being moved.
+
+use std::time::Duration;
+
+use base::proto::region::RegionsShowResponse;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    EAST, ELECTION, REGIONS, WEST, changed, configure, failover, regions, shown, three, until,
+    until_led_from,
+};
+
+/// A failover is refused if the paused member seems unfit, which a cancelled call does not learn.
+const ATTEMPTS: usize = 40;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_failover_moves_the_leader_and_the_write_region_together() {
+    let cluster = three().await;
+    let mut east = regions(&cluster, 0).await;
+    // Otherwise a leader in another region may make that the write region by itself.
+    changed(async || east.configure(configure(&REGIONS, Some(false))).await).await;
+    let has_moved = |now: &RegionsShowResponse| shown(now.account.clone()).starts_with(WEST);
+    for _ in 0..ATTEMPTS {
+        cluster.pause(&[1]);
+        let _ = timeout(Duration::from_millis(100), east.failover(failover(WEST, false))).await;
+        sleep(Duration::from_millis(50)).await;
+        cluster.resume(&[1]);
+        sleep(2 * ELECTION).await;
+        let is_settled = |now: &RegionsShowResponse| has_moved(now) || now.leader_region == EAST;
+        if has_moved(&until(&mut east, "settled", is_settled).await) {
+            until_led_from(&mut east, WEST).await;
+            return;
+        }
+    }
+    panic!("no cancelled failover was completed");
+}
