@@ -66,6 +66,10 @@ func TestAMoveChangesNoAnswer(t *testing.T) {
 			// Of several faults in a transaction, older releases name another.
 			_, isTxn := request.(*pb.TxnRequest)
 			isRefused := isTxn && etcdMinor() < 6 && err != nil && strings.HasPrefix(ours, "rpc error")
+			// etcd 3.6 checks the key of a put in a transaction before its lease, 3.7 after it.
+			if isTxn && etcdMinor() == 6 && err != nil && strings.HasSuffix(err.Error(), "key not found") {
+				isRefused = strings.HasSuffix(ours, "requested lease not found")
+			}
 			if etcds := shown(request, answer, err); ours != etcds && !isRefused {
 				t.Fatalf("%s: %T %s\nours: %s\netcd: %s", where, request, prototext.Format(request), ours, etcds)
 			}
