@@ -33,6 +33,12 @@ func inParallel(t *testing.T, count int, do func(int) error) {
 
 // ORRERY_MANY is the number of leases and of watches; `make many-leases` sets it to 100,000.
 func TestOneConnectionKeepsManyLeasesAndWatchesOverALeadersLoss(t *testing.T) {
+	t.Run("connected to a follower", func(t *testing.T) { keepsManyLeasesAndWatches(t, false) })
+	t.Run("connected to the leader", func(t *testing.T) { keepsManyLeasesAndWatches(t, true) })
+}
+
+// A client that is connected to the leader must also resume all its watches at a follower.
+func keepsManyLeasesAndWatches(t *testing.T, atLeader bool) {
 	count, ttl := 4000, int64(15)
 	if many := os.Getenv("ORRERY_MANY"); many != "" {
 		count, ttl = must(strconv.Atoi(many)), 60
@@ -43,7 +49,11 @@ func TestOneConnectionKeepsManyLeasesAndWatchesOverALeadersLoss(t *testing.T) {
 	if follower == leader {
 		follower = c.Members[1]
 	}
-	client, key := newClient(t, follower.URL()), func(at int) string { return "k/" + strconv.Itoa(at) }
+	first := follower
+	if atLeader {
+		first = leader
+	}
+	client, key := newClient(t, first.URL()), func(at int) string { return "k/" + strconv.Itoa(at) }
 
 	var ended atomic.Int64
 	leases, watches := make([]clientv3.LeaseID, count), make([]clientv3.WatchChan, count)
@@ -66,6 +76,7 @@ func TestOneConnectionKeepsManyLeasesAndWatchesOverALeadersLoss(t *testing.T) {
 	})
 
 	leader.Kill()
+	client.SetEndpoints(follower.URL())
 	// A lease that is not renewed after the election has expired by then.
 	time.Sleep(time.Duration(ttl+10) * time.Second)
 	inParallel(t, count, func(at int) error {

@@ -418,7 +418,8 @@ impl Stream {
                 }
             }
         }
-        if self.catching_up.is_empty() {
+        // This runs after every request and delivery, and what follows visits all watchers.
+        if self.progress_requests > 0 && self.catching_up.is_empty() {
             let requests = mem::take(&mut self.progress_requests);
             // As in etcd, a request goes unanswered while a watcher is still being created, or was
             // cancelled but still holds its id.
