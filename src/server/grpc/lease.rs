@@ -1,7 +1,9 @@
 //! The Lease service.
 
+mod keep_alive;
+
 use bytes::Bytes;
-use futures::{StreamExt, stream::BoxStream};
+use futures::{StreamExt, TryStreamExt, stream::BoxStream};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::{
@@ -22,10 +24,6 @@ use base::{
     throughput::price,
     types::LeaseId,
 };
-
-/// Renewals of one stream that are under way at once. A client with many leases sends them all over
-/// one stream, and each takes a round trip to the leader; those under way share it.
-const RENEWALS_IN_FLIGHT: usize = 1024;
 
 #[derive(Clone)]
 pub(crate) struct Lease {
@@ -71,17 +69,13 @@ impl lease_server::Lease for Lease {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (service, who) = (self.clone(), who::of(&request));
-        let answers = request
-            .into_inner()
-            .map(move |request| {
-                let (service, who) = (service.clone(), who.clone());
-                async move {
-                    let failed = |_: &Status| METERS.watch.stream_failed("lease-keepalive");
-                    service.renew(&who, request.inspect_err(failed)?).await
-                }
-            })
-            .buffered(RENEWALS_IN_FLIGHT);
-        Ok(Response::new(answers.boxed()))
+        let failed = |_: &Status| METERS.watch.stream_failed("lease-keepalive");
+        let renew = move |id| {
+            let (service, who) = (service.clone(), who.clone());
+            async move { service.renew(&who, id).await }
+        };
+        let requests = request.into_inner().inspect_err(failed);
+        Ok(Response::new(keep_alive::responses(requests, renew).boxed()))
     }
 
     async fn lease_time_to_live(
@@ -174,11 +168,7 @@ impl Lease {
 
     /// A lease that is gone has 0 seconds left; this is an answer, not an error, and the stream
     /// goes on.
-    async fn renew(
-        &self,
-        who: &Who,
-        LeaseKeepAliveRequest { id }: LeaseKeepAliveRequest,
-    ) -> Result<LeaseKeepAliveResponse, Status> {
+    async fn renew(&self, who: &Who, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Before the renewal, or a client could see it succeed at a revision past the revocation.
         let header = self.header.now().await?;
         self.may_renew(who, id).await?;

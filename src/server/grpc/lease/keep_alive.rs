@@ -1,0 +1,160 @@
+//! Answers the requests of a keep-alive stream in order, renewing each waiting lease only once.
+//!
+//! etcd's Go client repeats the request for a lease twice a second until it is answered. After a
+//! stall, a client with many leases thus sends repeats faster than they could be renewed singly,
+//! and the backlog would grow until the leases expire. So all requests that have arrived are taken
+//! as one batch, and repeats get a copy of the answer. That is linearizable: the renewal starts
+//! after the last request of its batch has arrived.
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::{Arc, OnceLock},
+    task::Poll,
+};
+
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use tonic::Status;
+
+use base::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+
+/// Renewals of one stream that are under way at once. Each takes a round trip to the leader; those
+/// under way share it.
+const RENEWALS_IN_FLIGHT: usize = 1024;
+
+/// Requests in one batch: about as many as a stream's read-ahead queue holds.
+const BATCH_MAX: usize = 1 << 18;
+
+/// Set when the renewal is done.
+type Answer = Arc<OnceLock<LeaseKeepAliveResponse>>;
+
+/// The first request for a lease in its batch, and the repeats that directly follow it.
+struct Renewal {
+    id: i64,
+    answer: Answer,
+    /// Each is the answer of this renewal or of an earlier one.
+    repeats: Vec<Answer>,
+}
+
+/// One response for each request, in their order. `renew` is given a lease id. The stream must not
+/// be read past its first error, which is that of `requests` or of `renew`.
+pub(super) fn responses<F>(
+    requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
+    renew: impl Fn(i64) -> F,
+) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>>
+where
+    F: Future<Output = Result<LeaseKeepAliveResponse, Status>>,
+{
+    let start = move |renewal: Result<Renewal, Status>| {
+        let started = renewal.map(|renewal| (renew(renewal.id), renewal));
+        async move {
+            let (renewed, Renewal { answer, repeats, .. }) = started?;
+            let response = renewed.await?;
+            answer.get_or_init(|| response);
+            // Read only when all earlier renewals are done.
+            let answers = std::iter::once(answer).chain(repeats);
+            Ok::<_, Status>(stream::iter(answers.filter_map(|it| it.get().copied().map(Ok))))
+        }
+    };
+    batches(requests).flat_map(stream::iter).map(start).buffered(RENEWALS_IN_FLIGHT).try_flatten()
+}
+
+/// The renewals for all requests that have arrived, each time that there are some.
+fn batches(
+    requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
+) -> impl Stream<Item = impl Iterator<Item = Result<Renewal, Status>>> {
+    let mut requests = requests.fuse();
+    stream::poll_fn(move |context| {
+        let (mut batch, mut error) = (Batch::default(), None);
+        for _ in 0..BATCH_MAX {
+            match requests.poll_next_unpin(context) {
+                Poll::Ready(Some(Ok(request))) => batch.add(request.id),
+                Poll::Ready(Some(Err(status))) => {
+                    error = Some(status);
+                    break;
+                }
+                Poll::Ready(None) if batch.renewals.is_empty() => return Poll::Ready(None),
+                Poll::Pending if batch.renewals.is_empty() => return Poll::Pending,
+                Poll::Ready(None) | Poll::Pending => break,
+            }
+        }
+        Poll::Ready(Some(batch.renewals.into_iter().map(Ok).chain(error.map(Err))))
+    })
+}
+
+#[derive(Default)]
+struct Batch {
+    renewals: Vec<Renewal>,
+    answers: HashMap<i64, Answer>,
+}
+
+impl Batch {
+    fn add(&mut self, id: i64) {
+        match (self.answers.entry(id), self.renewals.last_mut()) {
+            (Entry::Occupied(known), Some(last)) => last.repeats.push(known.get().clone()),
+            (entry, _) => {
+                let answer = entry.or_default().clone();
+                self.renewals.push(Renewal { id, answer, repeats: Vec::new() });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::atomic::{AtomicI64, Ordering},
+        time::Duration,
+    };
+
+    use futures::channel::mpsc;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Answers with the number of the renewal as the TTL. Leases with lower ids take longer, and
+    /// that with the id 0 fails.
+    fn numbered(
+        requests: impl Stream<Item = Result<i64, Status>> + Unpin,
+    ) -> impl Stream<Item = Result<(i64, i64), String>> + Unpin {
+        let renewals = AtomicI64::new(0);
+        let renew = move |id: i64| {
+            let ttl = renewals.fetch_add(1, Ordering::Relaxed);
+            async move {
+                sleep(Duration::from_millis(10_000 - id.cast_unsigned())).await;
+                let response = LeaseKeepAliveResponse { header: None, id, ttl };
+                (id != 0).then_some(response).ok_or_else(|| Status::internal("renewal"))
+            }
+        };
+        let all = responses(requests.map_ok(|id| LeaseKeepAliveRequest { id }), renew);
+        Box::pin(all.map_ok(|it| (it.id, it.ttl)).map_err(|it| it.message().to_owned()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_of_repeats_takes_one_renewal_for_each_lease_and_is_answered_in_order() {
+        let leases = 1..=3000;
+        let ids: Vec<i64> = leases.clone().flat_map(|id| [id, 1]).chain(leases.rev()).collect();
+        let answers = numbered(stream::iter(ids.clone()).map(Ok));
+        let expected: Vec<_> = ids.iter().map(|id| Ok((*id, id - 1))).collect();
+        assert_eq!(answers.collect::<Vec<_>>().await, expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_arrives_after_a_renewal_has_started_gets_its_own() {
+        let (requests, received) = mpsc::unbounded();
+        let mut answers = numbered(received);
+        requests.unbounded_send(Ok(7)).unwrap();
+        assert!(futures::poll!(answers.next()).is_pending());
+        requests.unbounded_send(Ok(7)).unwrap();
+        drop(requests);
+        assert_eq!(answers.collect::<Vec<_>>().await, [Ok((7, 0)), Ok((7, 1))]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_error_comes_after_the_answers_to_earlier_requests() {
+        for (last, error) in [(Ok(0), "renewal"), (Err(Status::internal("request")), "request")] {
+            let answers = numbered(stream::iter([Ok(5), Ok(5), last, Ok(5)]));
+            let expected = [Ok((5, 0)), Ok((5, 0)), Err(error.to_owned())];
+            assert_eq!(answers.take(3).collect::<Vec<_>>().await, expected);
+        }
+    }
+}
