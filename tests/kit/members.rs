@@ -10,7 +10,10 @@ use std::{
 
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
 use nix::{
-    sys::signal::{self, Signal},
+    sys::{
+        signal::{self, Signal},
+        wait::{Id, WaitPidFlag, waitid},
+    },
     unistd::Pid,
 };
 use tempfile::TempDir;
@@ -165,9 +168,12 @@ impl Member {
         self.process.as_ref().map(Child::id)
     }
 
+    fn running_pid(&self) -> Pid {
+        Pid::from_raw(self.pid().expect("the member runs").try_into().unwrap())
+    }
+
     fn signal(&self, signal: Signal) {
-        let pid = self.pid().expect("the member runs");
-        signal::kill(Pid::from_raw(pid.try_into().unwrap()), signal).unwrap();
+        signal::kill(self.running_pid(), signal).unwrap();
     }
 
     /// SIGKILL, and waits until the process is gone.
@@ -319,10 +325,16 @@ impl Cluster {
         }
     }
 
-    /// SIGSTOP: the process stays, and does nothing any more.
+    /// Sends SIGSTOP, and returns once all threads of these members have stopped.
     pub fn pause(&self, victims: &[usize]) {
         for &at in victims {
             self.members[at].signal(Signal::SIGSTOP);
+        }
+        // The signal is asynchronous: on a busy machine, other threads answer requests until one
+        // has handled it. WNOWAIT leaves the status of a member that has exited to its `Child`.
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        for &at in victims {
+            waitid(Id::Pid(self.members[at].running_pid()), flags).unwrap();
         }
     }
 

@@ -1,4 +1,4 @@
-//! Calls that their clients cancel while a command of theirs waits for a quorum.
+//! Calls that their clients cancel while they wait for other members.
 
 use std::time::Duration;
 
@@ -12,15 +12,25 @@ use testkit::members::{Cluster, Setup};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Makes a call while these members are stopped. `None` if it had to wait and was cancelled.
+async fn call_while_paused<T>(
+    cluster: &Cluster,
+    paused: &[usize],
+    call: impl Future<Output = T>,
+) -> Option<T> {
+    cluster.pause(paused);
+    let answer = timeout(Duration::from_millis(250), call).await.ok();
+    // The reset of the stream reaches the member.
+    sleep(Duration::from_millis(100)).await;
+    cluster.resume(paused);
+    answer
+}
+
 /// Makes a call at the leader while the followers are stopped, and cancels it. Returns when what
 /// it proposed has been applied.
 async fn cancel<T>(cluster: &Cluster, leader: usize, call: impl Future<Output = T>) {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    cluster.pause(&followers);
-    assert!(timeout(Duration::from_millis(250), call).await.is_err(), "it did not wait");
-    // The reset of the stream reaches the member.
-    sleep(Duration::from_millis(100)).await;
-    cluster.resume(&followers);
+    assert!(call_while_paused(cluster, &followers, call).await.is_none(), "it did not wait");
     let (mut client, end) = (cluster.client(leader).await, Instant::now() + PATIENCE);
     while let Err(error) = client.delete("nothing", None).await {
         assert!(Instant::now() < end, "{error}");
@@ -75,6 +85,9 @@ async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
 }
 
 /// Setting the first budgets takes two commands: one raises the format, the other sets them.
+///
+/// Only one follower is stopped. The permission check needs a quorum, so without one the call would
+/// be cancelled before the change has begun. Raising the format waits for all members.
 #[tokio::test]
 async fn a_cancelled_change_of_budgets_is_completed() {
     let cluster = Cluster::start(3).await;
@@ -82,15 +95,19 @@ async fn a_cancelled_change_of_budgets_is_completed() {
     let set = BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), version: 0 };
     let end = Instant::now() + PATIENCE;
     // On a busy machine the change may be refused, which a cancelled call does not learn.
-    loop {
+    while Instant::now() < end {
         let leader = cluster.leader().await;
         let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
-        cancel(&cluster, leader, client.set(set.clone())).await;
-        sleep(Duration::from_millis(500)).await;
-        let shown = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
-        if shown.in_force.unwrap().budgets == set.budgets {
-            break;
+        let answer =
+            call_while_paused(&cluster, &[(leader + 1) % 3], client.set(set.clone())).await;
+        assert!(!matches!(answer, Some(Ok(_))), "it did not wait");
+        for _ in 0..50 {
+            sleep(Duration::from_millis(100)).await;
+            let shown = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();
+            if shown.in_force.unwrap().budgets == set.budgets {
+                return;
+            }
         }
-        assert!(Instant::now() < end, "no cancelled change was completed");
     }
+    panic!("no cancelled change was completed");
 }
