@@ -26,7 +26,10 @@ use super::{
     },
 };
 use crate::storage::{Position, Storage};
-use base::{telemetry::METERS, types::MemberId};
+use base::{
+    telemetry::METERS,
+    types::{MemberId, Vote},
+};
 
 /// Takes what other members send. Clones share it.
 #[derive(Clone)]
@@ -78,8 +81,14 @@ impl Incoming {
         self.raft.hear(request.vote);
         let (leader, prev) = (request.vote, request.prev);
         let last = request.entries.last().map(|entry| entry.id).or(prev);
+        let is_heartbeat = request.entries.is_empty();
         let request = open_append(request)?;
-        let reply = self.raft.open().await.append_entries(request).await.map_err(failed)?;
+        let open = self.raft.open().await;
+        let reply = tokio::select! {
+            biased;
+            reply = open.append_entries(request) => reply.map_err(failed)?,
+            true = self.still_follows(leader), if is_heartbeat => AppendEntriesResponse::Success,
+        };
         let reply = match reply {
             AppendEntriesResponse::Success => AppendReply::Accepted(last),
             AppendEntriesResponse::PartialSuccess(matching) => {
@@ -98,6 +107,18 @@ impl Incoming {
         };
         self.note(&reply);
         Ok(reply)
+    }
+
+    /// Waits as long as a heartbeat's answer may wait for the disk, and returns whether this member
+    /// still holds the vote for that leader.
+    ///
+    /// openraft answers a heartbeat only when all earlier entries are synced. On a slow disk this
+    /// member would thus report no leader, and its clients could not renew their leases. Answering
+    /// earlier is safe: the leader never counts a heartbeat's answer towards a commit.
+    async fn still_follows(&self, leader: Vote) -> bool {
+        // A third of the time that the leader waits for the answer: see `config.rs`.
+        tokio::time::sleep(self.raft.timing().election / 10).await;
+        self.raft.confirm(message::ConfirmRequest { vote: leader }).await.held
     }
 
     /// Requests in order, replies in the same order; ends with the first that is not accepted.

@@ -179,8 +179,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             entry_from_open(entry)
         };
-        let entries = entries.into_iter().map(begin).collect();
+        let entries: Vec<_> = entries.into_iter().map(begin).collect();
+        let _stalls = fail::has_failpoints() && entries.iter().any(stalls_sync);
         let flushed = move |result| {
+            fail::fail_point!("sync-stalled", _stalls, |_| ());
             drop(spans);
             callback.io_completed(result);
         };
@@ -212,6 +214,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         Ok(())
     }
+}
+
+/// In a build for tests, `FAILPOINTS=sync-stalled=pause` stops the log's writer at a small entry
+/// that contains `stall-sync`.
+fn stalls_sync(entry: &base::log::Entry) -> bool {
+    entry.payload.len() < 128 && String::from_utf8_lossy(&entry.payload).contains("stall-sync")
 }
 
 fn oldest(one: LogId, other: LogId) -> LogId {

@@ -1,9 +1,10 @@
-//! Leases while applying stalls for longer than they live.
+//! Leases while applying or the disk stalls for longer than they live.
 
 use std::time::Duration;
 
 use etcd_client::{Client, ConnectOptions, PutOptions};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use testkit::{
     machine::announce,
@@ -12,13 +13,16 @@ use testkit::{
 
 const TTL_SECS: i64 = 4;
 
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Far less than the stall, which lasts until the member is killed.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Three members that stop applying for good at a put of `stall-apply`. `None` if they can't.
+/// Three members that stop applying for good at a put of `stall-apply`, and syncing their log at a
+/// put of `stall-sync`. `None` if they can't.
 async fn stalling() -> Option<Cluster> {
     let mut setup = Setup::new(3);
-    setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause".into()));
+    setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause;sync-stalled=pause".into()));
     let cluster = setup.start().await;
     if !cluster.log(0).contains("broken on purpose") {
         announce("SKIPPED: the server under test has no failpoints");
@@ -27,15 +31,41 @@ async fn stalling() -> Option<Cluster> {
     Some(cluster)
 }
 
-/// Grants a lease with a key, stalls applying, and renews the lease for twice its TTL.
-async fn renew_during_stall(mut client: Client, mut staller: Client, pause: Duration) {
+/// The same, but only member 0 stalls, and `leader` leads.
+async fn one_stalling(leader: usize) -> Option<Cluster> {
+    let mut cluster = stalling().await?;
+    cluster.set_environment(&[]);
+    for at in [1, 2] {
+        cluster.stop(at).await;
+        cluster.restart(&[at]).await.unwrap();
+    }
+    let id = cluster.client(leader).await.status().await.unwrap().header().unwrap().member_id();
+    cluster.client(cluster.leader().await).await.move_leader(id).await.unwrap();
+    Some(cluster)
+}
+
+/// Puts a key every few milliseconds, without waiting for answers, until the handle is dropped.
+fn keep_writing(writer: Client) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            let mut writer = writer.clone();
+            tokio::spawn(async move { writer.put("other", "", None).await });
+            sleep(Duration::from_millis(4)).await;
+        }
+    }))
+}
+
+/// Grants a lease with a key, puts `trigger`, and renews the lease for twice its TTL. Returns
+/// whether that put was acknowledged.
+async fn renew_during_stall(mut client: Client, trigger: &'static str, pause: Duration) -> bool {
+    let mut staller = client.clone();
     let id = client.lease_grant(TTL_SECS, None).await.unwrap().id();
     client.put(format!("held/{id}"), "", Some(PutOptions::new().with_lease(id))).await.unwrap();
     let (mut keeper, mut answers) = client.lease_keep_alive(id).await.unwrap();
     let stall = tokio::spawn(async move {
         // All callers have their leases by then.
         sleep(Duration::from_secs(2)).await;
-        staller.put("stall-apply", "", None).await
+        staller.put(trigger, "", None).await.is_ok()
     });
     let end = Instant::now() + Duration::from_secs(2 + 2 * TTL_SECS.unsigned_abs());
     while Instant::now() < end {
@@ -44,26 +74,39 @@ async fn renew_during_stall(mut client: Client, mut staller: Client, pause: Dura
         let answer = timeout(ANSWER_MAX, answers.message()).await.expect("no answer");
         assert_eq!(answer.unwrap().unwrap().ttl(), TTL_SECS);
     }
-    assert!(stall.await.unwrap().is_err(), "applying has not stalled");
+    stall.await.unwrap()
+}
+
+async fn renew_at_every_member(cluster: &Cluster, trigger: &'static str) {
+    let renewing = (0..3).map(async |at| {
+        let renewing = renew_during_stall(cluster.client(at).await, trigger, RENEWAL_INTERVAL);
+        assert!(!Box::pin(renewing).await, "member {at} has not stalled");
+    });
+    futures::future::join_all(renewing).await;
 }
 
 #[tokio::test]
 async fn renewals_are_answered_at_every_member_and_beside_thousands_of_commits() {
     let Some(cluster) = stalling().await else { return };
-    let writer = cluster.client(cluster.leader().await).await;
-    let writing = tokio::spawn(async move {
-        loop {
-            let mut writer = writer.clone();
-            tokio::spawn(async move { writer.put("other", "", None).await });
-            sleep(Duration::from_millis(4)).await;
-        }
-    });
-    let renewing = (0..3).map(async |at| {
-        let client = cluster.client(at).await;
-        Box::pin(renew_during_stall(client.clone(), client, Duration::from_millis(500))).await;
-    });
-    futures::future::join_all(renewing).await;
-    writing.abort();
+    let _writing = keep_writing(cluster.client(cluster.leader().await).await);
+    renew_at_every_member(&cluster, "stall-apply").await;
+}
+
+#[tokio::test]
+async fn renewals_are_answered_while_no_member_can_sync_its_log() {
+    let Some(cluster) = stalling().await else { return };
+    renew_at_every_member(&cluster, "stall-sync").await;
+}
+
+#[tokio::test]
+async fn renewals_are_answered_at_a_follower_that_cannot_sync_its_log() {
+    let Some(mut cluster) = one_stalling(1).await else { return };
+    let renewing = renew_during_stall(cluster.client(0).await, "stall-sync", RENEWAL_INTERVAL);
+    assert!(Box::pin(renewing).await, "the other two are a quorum");
+
+    // It answers heartbeats, but must not count towards a commit.
+    cluster.kill(&[2]);
+    cluster.client(1).await.put("unsynced", "", None).await.unwrap_err();
 }
 
 /// After half of the TTL the leader writes a checkpoint, which the renewal has to take back.
@@ -76,20 +119,14 @@ async fn a_late_renewal_by_an_authenticated_user_is_answered() {
     client.auth_enable().await.unwrap();
     let options = ConnectOptions::new().with_user("root", "secret");
     let root = Client::connect([cluster.endpoint(0)], Some(options)).await.unwrap();
-    Box::pin(renew_during_stall(root.clone(), root, Duration::from_millis(2700))).await;
+    let renewing = renew_during_stall(root, "stall-apply", Duration::from_millis(2700));
+    assert!(!Box::pin(renewing).await, "applying has not stalled");
 }
 
 #[tokio::test]
 async fn a_stalled_leader_does_not_renew_a_lease_that_a_follower_has_revoked() {
-    let Some(mut cluster) = stalling().await else { return };
-    cluster.set_environment(&[]);
-    for at in [1, 2] {
-        cluster.stop(at).await;
-        cluster.restart(&[at]).await.unwrap();
-    }
+    let Some(cluster) = one_stalling(0).await else { return };
     let (mut leader, mut follower) = (cluster.client(0).await, cluster.client(1).await);
-    let id = leader.status().await.unwrap().header().unwrap().member_id();
-    cluster.client(cluster.leader().await).await.move_leader(id).await.unwrap();
     let kept = leader.lease_grant(60, None).await.unwrap().id();
     let revoked = leader.lease_grant(60, None).await.unwrap().id();
 
