@@ -373,3 +373,17 @@ fn a_second_process_on_the_same_directory_is_refused() {
     let _first = open(place.path());
     assert!(matches!(Storage::open(Place::Directory(place.path())), Err(Error::Files { .. })));
 }
+
+/// Bytes of the rows that cursors read during `work`, on this thread.
+pub(crate) fn bytes_scanned(work: impl FnOnce()) -> u64 {
+    counted(rocksdb::PerfMetric::IterReadBytes, work)
+}
+
+/// How much one of RocksDB's counters for this thread rises during `work`.
+fn counted(metric: rocksdb::PerfMetric, work: impl FnOnce()) -> u64 {
+    rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::EnableCount);
+    let mut context = rocksdb::PerfContext::default();
+    context.reset();
+    work();
+    context.metric(metric)
+}

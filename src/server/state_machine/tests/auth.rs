@@ -1,5 +1,7 @@
 //! Authentication, command by command: the contents of the tables, and how callers are checked.
 
+mod leases;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use prost::Message;
 

@@ -1,6 +1,6 @@
 //! Removed rows that are still on disk: searches for other rows must not step over them.
 
-use rocksdb::{PerfContext, PerfMetric, PerfStatsLevel, WaitForCompactOptions, perf};
+use rocksdb::{PerfMetric, WaitForCompactOptions};
 
 use crate::{
     lease::table,
@@ -17,11 +17,7 @@ const REMOVED: usize = 1000;
 
 /// How many removed rows RocksDB steps over during `work`.
 pub(crate) fn passed_over(work: impl FnOnce()) -> u64 {
-    perf::set_perf_stats(PerfStatsLevel::EnableCount);
-    let mut context = PerfContext::default();
-    context.reset();
-    work();
-    context.metric(PerfMetric::InternalDeleteSkippedCount)
+    super::counted(PerfMetric::InternalDeleteSkippedCount, work)
 }
 
 fn version_key(number: usize) -> Vec<u8> {
