@@ -123,8 +123,10 @@ func TestAClusterIsWatchedOverAndNothingChangesThere(t *testing.T) {
 	must(w.Run("connect", "-n", "other", sourceAt(startCluster(t, 1).Endpoints()...)))
 	w.Members[w.leader()].Kill()
 	old.Members[0].Kill()
-	reason := w.until("offline", hasStatus("Offline")).Reason
-	expect(t, "the reason", reason, old.Endpoints()[0]+": connection refused")
+	// A check that is under way at the kill reports a reset connection; the next one is refused.
+	w.until("offline with the reason", func(r members.Report) bool {
+		return r.ConnectivityStatus == "Offline" && r.Reason == old.Endpoints()[0]+": connection refused"
+	})
 	metrics := w.Members[w.leader()].URL() + "/metrics"
 	eventually(t, patience, "a metric", func() bool {
 		page := must(http.Get(metrics))
