@@ -100,7 +100,7 @@ async fn renewals_are_answered_while_no_member_can_sync_its_log() {
 
 #[tokio::test]
 async fn renewals_are_answered_at_a_follower_that_cannot_sync_its_log() {
-    let Some(mut cluster) = one_stalling(1).await else { return };
+    let Some(mut cluster) = Box::pin(one_stalling(1)).await else { return };
     let renewing = renew_during_stall(cluster.client(0).await, "stall-sync", RENEWAL_INTERVAL);
     assert!(Box::pin(renewing).await, "the other two are a quorum");
 
@@ -125,7 +125,7 @@ async fn a_late_renewal_by_an_authenticated_user_is_answered() {
 
 #[tokio::test]
 async fn a_stalled_leader_does_not_renew_a_lease_that_a_follower_has_revoked() {
-    let Some(cluster) = one_stalling(0).await else { return };
+    let Some(cluster) = Box::pin(one_stalling(0)).await else { return };
     let (mut leader, mut follower) = (cluster.client(0).await, cluster.client(1).await);
     let kept = leader.lease_grant(60, None).await.unwrap().id();
     let revoked = leader.lease_grant(60, None).await.unwrap().id();
