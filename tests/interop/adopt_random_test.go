@@ -25,8 +25,8 @@ var adoptionRefusals = []string{
 	"is a learner with updated peer URLs", "is not one in Raft's configuration",
 }
 
-// Matches the start of a state up to the id of the member that has it.
-var ownID = regexp.MustCompile(`^(cluster \w+), member \w+`)
+// Matches the id of the member that has a state. The lines are sorted, so alarms come before it.
+var ownID = regexp.MustCompile(`(?m)^(cluster \w+), member \w+`)
 
 // Elections that an adopted cluster may have had beyond those of the restarted etcd.
 const electionsMax = 50
