@@ -44,11 +44,19 @@ pub(crate) async fn wait(shared: Shared, work: Vec<JoinHandle<()>>) -> Result<i6
     bounded(limit, "leases outlive their time", leases_gone(&shared)).await?;
     let written =
         bounded(RECOVERY, "no last write goes through", write_somewhere(&shared, "last")).await?;
-    let last = bounded(RECOVERY, "members do not catch up", all_at(&shared, written)).await?;
-    check_hashes(&shared, last).await?;
-    bounded(RECOVERY, "proposals keep their waiters", no_proposals(&shared)).await?;
-    bounded(RECOVERY, "watchers do not catch up", watchers_at(&shared, written, last)).await?;
-    Ok(last)
+    loop {
+        let last = bounded(RECOVERY, "members do not catch up", all_at(&shared, written)).await?;
+        check_hashes(&shared, last).await?;
+        bounded(RECOVERY, "proposals keep their waiters", no_proposals(&shared)).await?;
+        bounded(RECOVERY, "watchers do not catch up", watchers_at(&shared, written, last)).await?;
+        // A write whose client timed out or cancelled it may have been applied meanwhile.
+        let seen = shared.history.book().watchers.iter().map(|it| it.next - 1).fold(last, i64::max);
+        if seen == last {
+            return Ok(last);
+        }
+        bounded(RECOVERY, "members lack a revision that was watched", all_at(&shared, seen))
+            .await?;
+    }
 }
 
 async fn bounded<T>(
