@@ -137,6 +137,12 @@ impl Meter {
             || self.entries(id.index..id.index + 1, 0).is_ok_and(has_it)
     }
 
+    /// Returns once a write or fsync has failed. Purges, truncations and commit records have no
+    /// callback, so only this reports their failure.
+    pub async fn failed(&self) -> &io::Error {
+        self.0.failure.wait().await
+    }
+
     /// Reads every record from its file, and says what is wrong with the first that is damaged.
     pub fn damage(&self) -> Option<String> {
         let is_damage = |error: &io::Error| {

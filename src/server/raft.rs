@@ -212,6 +212,23 @@ impl Raft {
         self.until(ended).await.unwrap_or_else(|| "Raft has ended".into())
     }
 
+    /// Returns the reason once this member must exit: Raft has ended, or the log cannot be written.
+    /// openraft notices the latter only at its next append or vote, which may never come.
+    pub async fn failed(&self) -> String {
+        /// If openraft was waiting for the write, it reports the failure itself, with the entry.
+        const GRACE: Duration = Duration::from_millis(500);
+        let log = async {
+            let error = self.0.log.failed().await;
+            tokio::time::sleep(GRACE).await;
+            format!("failed to write the Raft log: {error}")
+        };
+        tokio::select! {
+            biased;
+            reason = self.stopped() => reason,
+            reason = log => reason,
+        }
+    }
+
     /// Returns once this member's data is known not to be the cluster's history. It has stopped
     /// voting and following by then, and must end.
     pub async fn diverged(&self) -> Divergence {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 
 use super::{
     Entry, Flushed, State,
@@ -28,6 +28,8 @@ pub struct Shared {
     inner: Mutex<Inner>,
     /// Wakes the writer.
     wake: Notify,
+    /// The error after which the writer writes nothing more.
+    pub(super) failure: SetOnce<io::Error>,
 }
 
 /// Work for the writer, in the order in which it must reach the disk.
@@ -119,7 +121,7 @@ impl Shared {
             extents,
             segments,
         };
-        Shared { inner: Mutex::new(inner), wake: Notify::new() }
+        Shared { inner: Mutex::new(inner), wake: Notify::new(), failure: SetOnce::new() }
     }
 
     pub fn state(&self) -> State {

@@ -331,6 +331,24 @@ fn after_a_failure_every_callback_gets_the_error_and_nothing_is_written() {
 }
 
 #[test]
+fn the_failure_of_a_write_without_a_callback_is_reported() {
+    let writes: [fn(&Log); 2] =
+        [|log| log.purge(id(1, 1)), |log| log.truncate_after(Some(id(1, 1)))];
+    for write in writes {
+        let files = FaultyFiles::new(1);
+        let mut bench = Bench::open(&files, options(0)).unwrap();
+        bench.append(vec![entry(1, 1, 1), entry(1, 2, 1)]);
+        bench.write();
+        let meter = bench.log.meter();
+        assert!(meter.failed().now_or_never().is_none());
+        files.fail_after(1, Fault::Io);
+        write(&bench.log);
+        bench.pool.run_until_stalled();
+        assert_eq!(meter.failed().now_or_never().unwrap().raw_os_error(), Some(5));
+    }
+}
+
+#[test]
 fn a_writer_that_is_gone_refuses_what_is_queued_and_what_comes() {
     let files = FaultyFiles::new(1);
     let mut bench = Bench::open(&files, options(0)).unwrap();

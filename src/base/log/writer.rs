@@ -30,7 +30,6 @@ pub struct Writer {
     /// What the records written so far amount to; the header of the next segment repeats it.
     logged: Outline,
     batch: Batch,
-    failure: Option<io::Error>,
 }
 
 /// Records that are not written yet, and what follows when they are durable.
@@ -50,7 +49,7 @@ struct Batch {
 impl Writer {
     pub fn new(shared: Arc<Shared>, folder: Folder, active: Active, logged: Outline) -> Writer {
         let batch = Batch { chain: active.tail.chain, ..Batch::default() };
-        Writer { shared, folder, active, logged, batch, failure: None }
+        Writer { shared, folder, active, logged, batch }
     }
 
     /// Blocks its thread while it writes; any executor will do.
@@ -63,7 +62,7 @@ impl Writer {
                 break;
             }
         }
-        if self.failure.is_none() {
+        if !self.shared.failure.initialized() {
             // For the newest mark, which is the only thing not durable. Nothing depends on it.
             let _ = self.active.segment.file.sync();
         }
@@ -103,7 +102,7 @@ impl Writer {
             true => writer.folder.keep_spares(),
             false => Ok(()),
         });
-        if let Some(error) = &self.failure {
+        if let Some(error) = self.shared.failure.get() {
             for flushed in std::mem::take(&mut self.batch).callbacks {
                 flushed(Err(same(error)));
             }
@@ -112,8 +111,11 @@ impl Writer {
 
     /// Does nothing after a failure.
     fn attempt(&mut self, step: impl FnOnce(&mut Writer) -> io::Result<()>) {
-        if self.failure.is_none() {
-            self.failure = step(self).err();
+        if !self.shared.failure.initialized()
+            && let Err(error) = step(self)
+        {
+            // Only the writer sets it, and it was empty.
+            let _ = self.shared.failure.set(error);
         }
     }
 

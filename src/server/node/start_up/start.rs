@@ -151,7 +151,7 @@ impl Running {
             told.ok().and_then(|told| told.clone())
         };
         tokio::select! {
-            reason = self.raft.stopped() => Ended::Failed(reason),
+            reason = self.raft.failed() => Ended::Failed(reason),
             divergence = self.raft.diverged() => Ended::Diverged(divergence.to_string()),
             Some(ended) = told => ended,
             Some(()) = self.left() => Ended::Removed,
