@@ -25,6 +25,7 @@ type Mark struct {
 type BackupStatus struct {
 	Restorable, Checkpoint, Trial Mark
 	BehindSeconds                 float64
+	History                       string
 	Troubles                      []string
 }
 

@@ -30,6 +30,8 @@ const (
 	Unreliable
 	// Gone fails all requests.
 	Gone
+	// Slow takes a second for each write.
+	Slow
 )
 
 // What a request meets whose luck, of a hundred, is below these.
@@ -65,6 +67,20 @@ func Start() (*Store, error) {
 // Be changes its mood.
 func (s *Store) Be(mood Mood) { s.mood.Store(int32(mood)) }
 
+// Empty deletes all objects.
+func (s *Store) Empty() error {
+	listed, err := s.backend.ListBucket(Bucket, nil, gofakes3.ListBucketPage{})
+	if err != nil {
+		return err
+	}
+	var names []string
+	for _, object := range listed.Contents {
+		names = append(names, object.Key)
+	}
+	_, err = s.backend.DeleteMulti(Bucket, names...)
+	return err
+}
+
 // Flag writes the file by which a program finds the store, as S3 or as Google's, and returns the flag that names it.
 func (s *Store) Flag(dir string) (string, error) {
 	file := filepath.Join(dir, "credentials")
@@ -78,6 +94,9 @@ func (s *Store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if mood == Unreliable {
 		luck = s.luck()
 		time.Sleep(rand.N(100 * time.Millisecond))
+	}
+	if mood == Slow && isPut {
+		time.Sleep(time.Second)
 	}
 	if object, ok := bytes.CutPrefix([]byte(r.URL.Path), []byte("/"+Bucket+"/")); ok && isPut {
 		if _, err := s.backend.HeadObject(Bucket, string(object)); err == nil {
