@@ -17,14 +17,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("log", &["types"]),
     ("tls", &[]),
     ("permissions", &[]),
-    ("telemetry", &["types", "permissions"]),
+    ("panics", &[]),
+    ("telemetry", &["types", "permissions", "panics"]),
     ("region", &["types", "proto"]),
     ("throughput", &["proto"]),
     ("data_dir", &["types", "proto", "permissions"]),
     ("network", &["permissions"]),
     ("tool", &["proto", "tls"]),
     ("settings", &[]),
-    ("storage", &["types"]),
+    ("storage", &["types", "panics"]),
     ("cluster", CORE_PART),
     ("lease", CORE_PART),
     ("mvcc", CORE_PART),
@@ -66,7 +67,17 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "backup",
-        &["raft", "state_machine", "mvcc", "storage", "log", "characters", "types", "proto"],
+        &[
+            "raft",
+            "state_machine",
+            "mvcc",
+            "storage",
+            "log",
+            "characters",
+            "panics",
+            "types",
+            "proto",
+        ],
     ),
     ("source", &["storage", "proto", "network", "tls", "tool"]),
     ("node", LOWER),
@@ -132,7 +143,7 @@ const EDGE: &[&str] = &[
 /// Stands for every module.
 const ALL: &[&str] = &["*"];
 /// Stands for every module that comes before it.
-const LOWER: &[&str] = &["<"];
+const LOWER: &[&str] = &["panics", "<"];
 
 /// The floors of `node`, lowest first: each uses itself and those below. Its other modules are what
 /// all of them share.

@@ -311,6 +311,17 @@ groups:
             {{ $value }} members of {{ $labels.job }} cannot read what the leader has written: they have
             another target or key, or none.
 
+      - alert: orreryBackgroundJobPanicked
+        expr: increase(orrery_background_panics_total{job=~".*(etcd|orrery).*"}[10m]) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A background job of {{ $labels.job }} has panicked.
+          description: >-
+            The backup, or the work for a connected cluster, has stopped at {{ $labels.instance }}
+            and is being restarted. The member still serves. Its log has the message.
+
       - alert: orreryMemberDamaged
         expr: orrery_member_damaged{job=~".*(etcd|orrery).*"} > 0
         for: 2m

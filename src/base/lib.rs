@@ -7,6 +7,7 @@ pub mod types;
 pub mod bbolt;
 pub mod data_dir;
 pub mod log;
+pub mod panics;
 pub mod permissions;
 
 pub mod network;

@@ -126,6 +126,11 @@ pub fn start(options: &Options, traces: Option<&Exporter>) -> Result<(), OpenErr
             || "unknown".to_owned(),
             |location| line::caller(location.file(), location.line()),
         );
+        if crate::panics::is_contained() {
+            METERS.care.panics.inc();
+            let message = format!("panic in a background job: {}", text(info.payload()));
+            return write("error", &caller, &message, &Map::new());
+        }
         last_line(&caller, &format!("panic: {}", text(info.payload())), Map::new());
         // Tasks and threads that wait for the one that is gone would wait for ever, and what it was
         // doing is half done. The log is made for sudden ends.

@@ -13,6 +13,7 @@
 //! agree, since they hold only what is committed.
 
 mod access;
+mod client;
 mod line;
 mod name;
 mod plan;

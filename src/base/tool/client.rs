@@ -78,18 +78,25 @@ pub struct Connection {
     command_timeout: Option<Duration>,
 }
 
-/// Reads `300ms`, `2s`, `5m` or `1h`.
+/// Reads `300ms`, `2s`, `1h30m` or `2d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let seconds = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return Err(format!("invalid duration {text:?}")),
-    };
-    let number = number.parse::<f64>().map_err(|_| format!("invalid duration {text:?}"))?;
-    Duration::try_from_secs_f64(number * seconds).map_err(|error| error.to_string())
+    let (invalid, mut rest, mut seconds) = (|| format!("invalid duration {text:?}"), text, 0.0);
+    loop {
+        let (number, tail) = rest.split_at(rest.find(char::is_alphabetic).ok_or_else(invalid)?);
+        rest = tail.trim_start_matches(char::is_alphabetic);
+        let unit = match &tail[..tail.len() - rest.len()] {
+            "ms" => 0.001,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            "d" => 86_400.0,
+            _ => return Err(invalid()),
+        };
+        seconds += unit * number.parse::<f64>().ok().filter(|it| *it >= 0.0).ok_or_else(invalid)?;
+        if rest.is_empty() {
+            return Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string());
+        }
+    }
 }
 
 pub fn interrupted(error: impl std::fmt::Display) -> Failure {

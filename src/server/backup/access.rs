@@ -3,8 +3,12 @@
 use std::{collections::BTreeMap, fmt, fs, path::PathBuf, sync::Arc, time::Duration};
 
 use object_store::{
-    ClientOptions, ObjectStore, RetryConfig, aws::AmazonS3Builder, azure::MicrosoftAzureBuilder,
-    gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path,
+    ClientOptions, ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    azure::{AzureConfigKey, MicrosoftAzureBuilder},
+    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
+    local::LocalFileSystem,
+    path::Path,
 };
 
 use super::Error;
@@ -50,10 +54,13 @@ pub struct Access {
 pub struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    /// Others, and empty ones, are left out.
+    /// Others, and empty ones, are left out. Whitespace around a value is dropped.
     pub fn of<T: AsRef<std::ffi::OsStr>>(all: impl IntoIterator<Item = (T, T)>) -> Variables {
         let texts = all.into_iter().filter_map(|(name, value)| {
-            Some((name.as_ref().to_str()?.to_lowercase(), value.as_ref().to_str()?.to_owned()))
+            Some((
+                name.as_ref().to_str()?.to_lowercase(),
+                value.as_ref().to_str()?.trim().to_owned(),
+            ))
         });
         let counts = |(name, value): &(String, String)| {
             !value.is_empty() && CLOUDS.iter().any(|cloud| name.starts_with(cloud))
@@ -73,6 +80,29 @@ impl Variables {
             let (name, value) = line.trim_start_matches("export ").split_once('=')?;
             Some((name.trim(), value.trim().trim_matches(['"', '\''])))
         }))
+    }
+
+    /// Refuses values that can't be part of a URL or a header: the library panics on them. Errors
+    /// don't show values, which may be secrets.
+    fn check<Key: std::str::FromStr>(self, cloud: &str) -> Result<Variables, Error> {
+        let is_used = |name: &str| name.starts_with(cloud) && name.parse::<Key>().is_ok();
+        for (name, value) in self.0.iter().filter(|(name, _)| is_used(name)) {
+            let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
+            let is_url = has(&["endpoint", "base_url", "authority_host"]) && !has(&["_use_"]);
+            let is_secret =
+                has(&["access_key", "account_key", "token"]) && !has(&["file", "google"]);
+            let expected = if is_url && !is_http_url(value) {
+                "a URL such as https://HOST:PORT"
+            } else if has(&["region", "account_name"]) && !is_host_name(value) {
+                "only letters, digits, dots, hyphens and underscores"
+            } else if is_secret && value.contains(char::is_control) {
+                "one line without control characters"
+            } else {
+                continue;
+            };
+            return Err(Error::Setting(format!("{}: expected {expected}", name.to_uppercase())));
+        }
+        Ok(self)
     }
 
     /// Those that one cloud's library knows.
@@ -103,12 +133,38 @@ impl Access {
                 Ok(Arc::new(files) as Arc<dyn ObjectStore>)
             }
             (_, "") => return Err(wrong(&expected)),
-            ("s3", _) => reached(s3, bucket, &self.variables(S3_KEYS)?),
-            ("az", _) => reached(azure, bucket, &self.variables(AZURE_KEYS)?),
-            ("gs", _) => reached(google, bucket, &self.variables(GOOGLE_KEYS)?),
+            _ if !is_host_name(&bucket.replace([':', '$'], "")) => {
+                return Err(wrong(&"invalid bucket name"));
+            }
+            ("s3", _) => {
+                reached(s3, bucket, &self.variables(S3_KEYS)?.check::<AmazonS3ConfigKey>("aws_")?)
+            }
+            ("az", _) => reached(
+                azure,
+                bucket,
+                &self.variables(AZURE_KEYS)?.check::<AzureConfigKey>("azure_")?,
+            ),
+            ("gs", _) => reached(
+                google,
+                bucket,
+                &self.variables(GOOGLE_KEYS)?.check::<GoogleConfigKey>("google_")?,
+            ),
             _ => return Err(wrong(&expected)),
         };
         Ok((store.map_err(|error| wrong(&error))?, path))
+    }
+
+    /// Whether the backup is in a directory.
+    pub(super) fn is_local(&self) -> bool {
+        self.url.to_lowercase().starts_with("file:")
+    }
+
+    /// The contents of the files that hold credentials, by which a change is noticed.
+    pub(super) fn credential_files(&self) -> Vec<Vec<u8>> {
+        let variables = self.variables(&[&[]]).unwrap_or_default();
+        let named = GOOGLE_KEYS[..2].iter().filter_map(|set| variables.0.get(set[0]));
+        let files = named.map(PathBuf::from).chain(self.credentials_file.clone());
+        files.map(|file| fs::read(file).unwrap_or_default()).collect()
     }
 
     /// Refused unless they have one of the sets of keys, or the metadata service may be asked.
@@ -138,6 +194,20 @@ impl Access {
             keys[0].iter().map(|name| name.to_uppercase()).collect::<Vec<_>>().join(" and ")
         )))
     }
+}
+
+fn is_http_url(text: &str) -> bool {
+    let Ok(url) = text.parse::<http::Uri>() else { return false };
+    let (Some("http" | "https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
+        return false;
+    };
+    let has_valid_port =
+        authority.port().is_some() || authority.as_str().ends_with(authority.host());
+    !authority.host().is_empty() && has_valid_port
+}
+
+fn is_host_name(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
 type Built = object_store::Result<Arc<dyn ObjectStore>>;
@@ -196,6 +266,22 @@ mod tests {
         for url in ["/backup", "file://backup/x", "file:///", "s3:///x", "ftp://a/b"] {
             refuses(url, &[], "expected file:///DIRECTORY");
         }
+    }
+
+    #[test]
+    fn a_setting_that_no_request_can_carry_is_named() {
+        let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+        for (name, value) in [
+            ("AWS_ENDPOINT", "127.0.0.1:9000"),
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:90000"),
+            ("AWS_ENDPOINT", "http://127.0.0.1 :9000"),
+            ("AWS_REGION", "eu west"),
+            ("AWS_SESSION_TOKEN", "a\nb"),
+        ] {
+            refuses("s3://b", &[keys[0], keys[1], (name, value)], &format!("{name}: expected"));
+        }
+        refuses("s3://my bucket", &keys, "invalid bucket name");
+        assert_eq!(Variables::of([("AWS_REGION", " here\n")]).0["aws_region"], "here");
     }
 
     #[test]

@@ -8,7 +8,7 @@ mod restore;
 mod undo;
 mod upgrade;
 
-use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
 use chrono::DateTime;
 use clap::{Args, Parser, Subcommand};
@@ -80,6 +80,10 @@ struct Backup {
     #[arg(long, env = "ETCD_BACKUP_METADATA_SERVICE", value_parser = clap::builder::BoolishValueParser::new())]
     backup_metadata_service: bool,
 
+    /// How long to wait for an object store that is busy.
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
+    backup_timeout: Duration,
+
     /// The cluster, if the backup has several; see `orrery backup list`.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     cluster: Option<ClusterId>,
@@ -122,7 +126,8 @@ impl Backup {
             metadata_service: self.backup_metadata_service,
             variables: Variables::of(tool::variables()),
         };
-        Target::open(&access).map_err(failed)
+        let target = Target::open(&access).map_err(failed)?;
+        Ok(target.waiting(self.backup_timeout, |error| eprintln!("Waiting for {error}")))
     }
 }
 

@@ -149,6 +149,7 @@ impl Care {
                 own.keep_comparing().boxed(),
                 own.keep_sound().boxed(),
                 own.become_voter().boxed(),
+                own.remove_dead_learners().boxed(),
             ])
             .await;
         };

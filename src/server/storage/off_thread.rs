@@ -8,6 +8,7 @@ use tokio::{
 };
 
 use super::giving_way;
+use base::panics;
 
 /// Runs a piece of work where it blocks no other task.
 ///
@@ -17,7 +18,8 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
     if !has_threads() {
         return work();
     }
-    joined(task::spawn_blocking(|| giving_way(work))).await
+    let is_contained = panics::is_contained();
+    joined(task::spawn_blocking(move || panics::inherit(is_contained, || giving_way(work)))).await
 }
 
 /// Returns the result of a task that nothing aborts, or resumes its panic.

@@ -16,6 +16,7 @@ pub struct Care {
     pub unfit: Gauge,
     pub damaged: Gauge,
     pub replaced: Counter,
+    pub panics: Counter,
 }
 
 impl Care {
@@ -35,5 +36,7 @@ impl Care {
             "Whether this member's data is damaged, or differs from that of others", self.damaged.clone());
         registry.register("orrery_members_replaced",
             "Members that this leader has removed for one that joins", self.replaced.clone());
+        registry.register("orrery_background_panics",
+            "Panics that have stopped the backup or the work for a connected cluster", self.panics.clone());
     }
 }

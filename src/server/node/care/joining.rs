@@ -16,7 +16,7 @@ use self::rules::{Seen, Step};
 use super::{ANSWER_TIMEOUT, Care, Reception};
 use crate::{
     cluster::{Members, Role},
-    node::{Error, Freshness},
+    node::{Error, Freshness, leader::turns::while_leading},
     raft::peers::post_join,
 };
 use base::{
@@ -32,6 +32,8 @@ use base::{
 
 /// Time between two questions.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+const LEARNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long the leader may take; within what the peer port allows for a page.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -68,9 +70,9 @@ impl Admits {
         // Hashed again, so that the time of the comparison tells nothing.
         let is_right = |token: &Bytes| Admits::digest(token) == Admits::digest(shown);
         match &self.token {
-            _ if self.by_certificate => Ok(()),
             Some(token) if is_right(token) => Ok(()),
             Some(_) => Err("--join-token-file does not have the members' token".to_owned()),
+            None if self.by_certificate => Ok(()),
             None => Err("the member that was asked has neither --peer-trusted-ca-file nor \
                          --join-token-file, and admits nobody"
                 .to_owned()),
@@ -143,6 +145,26 @@ impl Care {
                 }
             }
             sleep(ASK_AGAIN).await;
+        }
+    }
+
+    /// Removes learners that fell silent while they were joining. Runs until Raft has ended.
+    pub(super) async fn remove_dead_learners(&self) {
+        let mut turns = while_leading::<()>(&self.parts().raft);
+        while turns.after(LEARNER_CHECK_INTERVAL).await.is_some() {
+            let (memory, members) = (self.0.admissions.lock().await, self.members());
+            if rules::dead_learner(&members, &self.seen(&members, &memory)).is_none() {
+                continue;
+            }
+            // An earlier leader may have promoted it.
+            let Ok(members) = self.members_as_leader().await else { continue };
+            if let Some(id) = rules::dead_learner(&members, &self.seen(&members, &memory)) {
+                warn!(member = %id, name = members.name(id), "removing a learner that stopped joining");
+                let remove = Operation::MemberRemove(MemberRemoveRequest { id: id.0 });
+                if let Err(error) = self.parts().proposer.command(remove).await {
+                    warn!(member = %id, %error, "failed to remove a learner");
+                }
+            }
         }
     }
 

@@ -20,6 +20,7 @@ use crate::{
     storage::{free_bytes, off_thread},
 };
 use base::{
+    panics::contain,
     proto::{
         care::{BackupCheckpoint, BackupStatus, Mark},
         mark::now_ms,
@@ -30,6 +31,7 @@ use base::{
 
 /// Pause before work that has failed begins again.
 const RETRY: Duration = Duration::from_millis(500);
+const RETRY_AFTER_PANIC: Duration = Duration::from_secs(10);
 
 /// Other members keep the entries of this time, in milliseconds, for the day when they lead.
 const KEPT_MS: i64 = 30_000;
@@ -95,13 +97,17 @@ impl Care {
 
     async fn ship(&self, target: &Target, term: u64) -> Infallible {
         loop {
-            let Err(error) = Box::pin(self.ship_line(target, term)).await;
+            let (error, pause) = match contain(self.ship_line(target, term)).await {
+                Ok(Err(error)) => (error, RETRY),
+                Err(panic) => (backup::Error::Lacks(panic.to_string()), RETRY_AFTER_PANIC),
+            };
             self.note(Of::Pieces, Err(&error));
-            sleep(RETRY).await;
+            sleep(pause).await;
         }
     }
 
     async fn ship_line(&self, target: &Target, term: u64) -> Result<Infallible, backup::Error> {
+        fail::fail_point!("backup-job");
         // With its own first entry a leader has applied all that others may have shipped.
         let mut now = self.0.timeline.beyond(0).await;
         while now.term < term {

@@ -33,7 +33,8 @@ impl Duty {
         let file = received.clone();
         let reading = tokio::task::spawn_blocking(move || {
             let ours = (view.keys().snapshot(), complete);
-            file.parts(ours, attempt, &mut |part| sender.blocking_send(part).is_ok())
+            let mut send = |part| sender.blocking_send(part).is_ok();
+            base::panics::inherit(true, || file.parts(ours, attempt, &mut send))
         });
         let parts = self.propose_parts(parts).await?;
         let revision = reading.await.map_err(io::Error::other)??;

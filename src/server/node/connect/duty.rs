@@ -18,6 +18,7 @@ use crate::{
     state_machine::{Rejection, View},
 };
 use base::{
+    panics::contain,
     proto::{
         command::command::Operation,
         connect::{ConnectionRemove, Mirror, Recognised, Stage, Standby, mirror::Change},
@@ -83,6 +84,14 @@ impl Progress {
 impl Duty {
     /// Runs until it is dropped, or the connection is gone.
     pub(super) async fn run(self) {
+        while let Err(panic) = contain(self.work()).await {
+            self.note(panic.into()).await;
+            sleep(RETRY_COSTLY).await;
+        }
+    }
+
+    async fn work(&self) {
+        fail::fail_point!("standby-job");
         match self.begun.stage() {
             Stage::Leaving => {
                 while let Err(trouble) = self.leave().await {

@@ -22,6 +22,7 @@ use crate::{
     state_machine::about,
 };
 use base::{
+    panics::contain,
     proto::{
         command::command::Operation,
         connect::{
@@ -48,14 +49,17 @@ impl Posts {
     pub(super) async fn answer(&self, asked: ClustersAsked) -> Option<ClustersAnswer> {
         // A new leader has then applied all that its predecessors have ordered.
         self.parts.reader.reach(Freshness::Linearizable, None).await.ok()?;
-        let done = match asked.order.filter(|_| self.parts.raft.leads())? {
-            Order::Connect(order) => Box::pin(self.connect(order)).await,
-            Order::List(order) => self.list(&order.name, Vec::new()).await,
-            Order::Cutover(order) => Box::pin(self.cutover(order)).await,
-            Order::Rollback(order) => Box::pin(self.rollback(order)).await,
-            Order::Delete(order) => Box::pin(self.delete(order)).await,
-        };
-        match done {
+        let order = asked.order.filter(|_| self.parts.raft.leads())?;
+        let done = contain(async {
+            match order {
+                Order::Connect(order) => Box::pin(self.connect(order)).await,
+                Order::List(order) => self.list(&order.name, Vec::new()).await,
+                Order::Cutover(order) => Box::pin(self.cutover(order)).await,
+                Order::Rollback(order) => Box::pin(self.rollback(order)).await,
+                Order::Delete(order) => Box::pin(self.delete(order)).await,
+            }
+        });
+        match done.await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(response) => {
                 let response = Some(ClustersResponse { run: self.parts.run, ..response });
                 Some(ClustersAnswer { response, refusal: String::new() })

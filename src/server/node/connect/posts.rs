@@ -3,10 +3,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use futures::future::join3;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -22,6 +23,7 @@ use super::{
 };
 use crate::source::{self, Source};
 use base::{
+    panics::contain,
     proto::{
         connect::{self, ClusterReport, Connection, Connectivity},
         etcdserverpb::WatchResponse,
@@ -173,7 +175,15 @@ impl Posts {
         });
         let (own, parts) = (post.clone(), self.parts.clone());
         let task = tokio::spawn(async move {
-            tokio::join!(own.keep_looking(), own.keep_counting(), own.keep_observing(&parts));
+            let work =
+                || join3(own.keep_looking(), own.keep_counting(), own.keep_observing(&parts));
+            while let Err(panic) = contain(work()).await {
+                own.report.send_modify(|report| {
+                    report.set_connectivity(Connectivity::Offline);
+                    report.reason = panic.to_string();
+                });
+                sleep(COUNT).await;
+            }
         });
         (post, AbortOnDropHandle::new(task))
     }
@@ -253,6 +263,7 @@ impl Post {
     }
 
     fn activity(&self) -> MutexGuard<'_, Activity> {
-        self.activity.lock().expect("no code panics while it holds this lock")
+        // Counters stay usable after a contained panic.
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

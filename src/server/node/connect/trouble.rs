@@ -12,6 +12,8 @@ pub(super) enum Trouble {
     Here(Error),
     #[error("{0}")]
     Connection(#[from] connection::Rejection),
+    #[error("{0}")]
+    Panicked(#[from] base::panics::Panicked),
     #[error("this Orrery has an alarm, and takes no more data; see etcdctl alarm list")]
     Alarm,
     #[error("cannot receive a snapshot: {0}")]

@@ -9,12 +9,15 @@ use std::{
     time::Duration,
 };
 
-use crate::cluster::{Members, Role, Row};
+use crate::cluster::{Members, Role, Row, ids};
 use base::{network::PeerUrl, proto::care::JoinAsked, types::MemberId};
 
 pub(super) const CATCHING_UP: &str = "it is catching up";
 const CHANGING: &str = "a change of the members is under way";
 const TOO_SOON: &str = "a member was replaced within --join-replace-interval";
+
+/// Election timeouts of silence after which a joining learner no longer keeps others waiting.
+const STALLED_ELECTIONS: u32 = 10;
 
 /// What the leader knows besides the list.
 pub(super) struct Seen {
@@ -71,7 +74,11 @@ fn step(asked: &JoinAsked, members: &Members, seen: &Seen) -> Result<Step, Strin
         return guarded(reason, former[0]);
     }
     let former_ids: Vec<MemberId> = former.iter().map(|row| MemberId(row.member.id)).collect();
-    alone(members, seen, &[&former_ids[..], &[own]].concat())?;
+    // If a stalled learner comes back, two are joining. The one with the lower id goes first.
+    let is_behind =
+        |id: &MemberId| members.get(own).is_some() && *id > own && is_joining(members, *id);
+    let behind: Vec<MemberId> = members.ids().filter(is_behind).collect();
+    alone(members, seen, &[&former_ids[..], &behind, &[own]].concat())?;
     let Some(row) = members.get(own) else {
         let in_the_way = former.iter().find(|row| is_there(row));
         return in_the_way
@@ -118,10 +125,37 @@ fn refusal(
     }
 }
 
-/// Never two at once: no other member is on its way in or out.
+/// Whether a member is a learner that was added by `--join`, and is to become a voter.
+fn is_joining(members: &Members, id: MemberId) -> bool {
+    let Some(Row { member, incarnation }) = members.get(id) else { return false };
+    let has_joined = match incarnation {
+        // One that is added by hand has no name before its first start.
+        None => !member.name.is_empty(),
+        Some(_) => id == ids::member_id(&member.peer_ur_ls, "", *incarnation),
+    };
+    member.is_learner && has_joined && members.role(id) != Role::Read
+}
+
+/// For how long such a learner has been silent.
+fn silent_joiner(members: &Members, seen: &Seen, id: MemberId) -> Option<Duration> {
+    seen.silent.get(&id).copied().filter(|_| is_joining(members, id))
+}
+
+/// A joining learner that has been silent for `--join-replace-after`.
+pub(super) fn dead_learner(members: &Members, seen: &Seen) -> Option<MemberId> {
+    let limit = Some(seen.replace_after.max(seen.election));
+    let is_dead = |id: &MemberId| silent_joiner(members, seen, *id) >= limit;
+    members.ids().find(is_dead).filter(|_| !seen.replace_after.is_zero() && !seen.is_changing)
+}
+
+/// Never two at once: no other member is on its way in or out. One that has stopped on its way in
+/// keeps nobody waiting.
 fn alone(members: &Members, seen: &Seen, but: &[MemberId]) -> Result<(), String> {
     let is_coming = |id: &MemberId| {
-        !but.contains(id) && members.role(*id) != Role::Read && !seen.voters.contains(id)
+        silent_joiner(members, seen, *id) < Some(seen.election * STALLED_ELECTIONS)
+            && !but.contains(id)
+            && members.role(*id) != Role::Read
+            && !seen.voters.contains(id)
     };
     match members.ids().find(is_coming) {
         _ if seen.is_changing => Err(CHANGING.to_owned()),

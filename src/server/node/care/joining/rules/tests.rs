@@ -106,3 +106,17 @@ fn a_damaged_member_leaves_only_a_cluster_that_is_whole_without_it() {
     assert_eq!(["1aa 2bb 3cc", "1aal 2bb"].map(may), [true; 2]);
     assert_eq!(["1aa 2bb", "1aa 2bb 3cc 4dd 5ee-", "1aa 2bb 3cc 4ddl"].map(may), [false; 3]);
 }
+
+#[test]
+fn only_a_silent_learner_that_joined_by_itself_is_removed_and_passed() {
+    let with_learner = |word: &str, has_joined: bool| {
+        let (mut members, seen) = cluster(&format!("1aa 2bb 3cc {word}"));
+        members.rows[3].incarnation.take_if(|_| has_joined);
+        (dead_learner(&members, &seen), alone(&members, &seen, &[]).is_ok())
+    };
+    assert_eq!(with_learner("4ddl-", true), (None, false));
+    assert_eq!(with_learner("4ddl--", true), (Some(MemberId(4)), false));
+    assert_eq!(with_learner("4ddl----------", true), (Some(MemberId(4)), true));
+    assert_eq!(with_learner("4ddl----------", false), (None, false));
+    assert_eq!(with_learner("4dd----------", true), (None, true));
+}
