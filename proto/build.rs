@@ -63,6 +63,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".authpb", "crate::proto::authpb")
         // Large and rare, among what is small and moved about all the time.
         .boxed(".orrery.Command.operation.connection_set")
+        .boxed(".orrery.Command.stamp")
+        .boxed(".orrery.MemberPublish.history")
         .boxed(".orrery.Command.operation.mirror")
         .boxed(".orrery.Command.operation.budgets_set")
         .boxed(".orrery.peer.Request.request.clusters")

@@ -217,6 +217,10 @@ pub(crate) mod backup {
             Ok(names.into_iter().map(str::to_owned).collect())
         }
 
+        pub(crate) async fn size(&self, folder: &str) -> Result<u64, Error> {
+            Ok(self.list(folder).await?.len() as u64)
+        }
+
         pub(crate) async fn put(&self, name: &str, _: impl Message) -> Result<(), Error> {
             Err(Error::Setting(format!("{name} is read-only")))
         }

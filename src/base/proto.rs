@@ -3,6 +3,7 @@
 mod cared;
 mod codec;
 mod connected;
+mod coverage;
 pub mod mark;
 mod role;
 mod shared_event;
@@ -98,9 +99,11 @@ pub mod throughput {
 /// Backups and healing: their service and their messages, which are in the same package, too.
 pub mod care {
     pub use super::command::{
-        BackupCheckpoint, BackupEntry, BackupPart, BackupPiece, BackupStatus, CareAnswer,
-        CareAsked, CareStatusRequest, CareStatusResponse, Differs, DigestAsked, HistoryRequest,
-        HistoryResponse, JoinAnswer, JoinAsked, KeyVersion, KindSum, LeaveAsked, Mark, MemberCare,
-        MomentRequest, care_asked, care_client, care_server,
+        BackupCheckpoint, BackupEntry, BackupOwner, BackupPart, BackupPiece, BackupStatus,
+        CareAnswer, CareAsked, CareStatusRequest, CareStatusResponse, Clock, ClockAsked,
+        CommandOutline, Coverage, CoverageAsked, Differs, DigestAsked, HistoryIdentity,
+        HistoryRequest, HistoryResponse, JoinAnswer, JoinAsked, KeyVersion, KindSum, LeaveAsked,
+        Mark, MemberCare, MomentRequest, ResolveRequest, Stamp, care_asked, care_client,
+        care_server, history_identity,
     };
 }

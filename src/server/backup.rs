@@ -1,19 +1,23 @@
 //! A backup in an object store: what it consists of, and how a state comes out of it.
 //!
 //! ```text
-//! CLUSTER/LINE/log/FOLDER/PIECE     consecutive committed entries, and when they were applied
+//! CLUSTER/LINE/history/NAME         the identity of the history that the line belongs to
+//!              log/FOLDER/PIECE     consecutive committed entries, with their leaders' stamps
 //!              checkpoints/NAME     names the parts of the state at one entry
 //!              parts/NAME/NUMBER
 //!              trials/NAME          a trial restore has reached this state
 //! ```
 //!
-//! A *line* is one history without a gap. A leader goes on with the newest line if its own log has
-//! that line's last entry, and otherwise begins another. Each object is written once, under a name
-//! with its writer's term and a random number (`name.rs`). Pieces of two leaders may overlap; they
-//! agree, since they hold only what is committed.
+//! A *line* is a part of a history without a gap. A leader continues its history's newest line if
+//! its log has that line's last entry, or else begins one. Each object is written once, under a
+//! name with its writer's term and a random number (`name.rs`). Pieces of two leaders may overlap;
+//! they agree, since they hold only what is committed.
 
 mod access;
 mod client;
+mod entries;
+mod history;
+mod inventory;
 mod line;
 mod name;
 mod plan;
@@ -22,14 +26,19 @@ mod replay;
 mod seal;
 mod stretch;
 mod target;
+mod times;
 
 #[cfg(test)]
 mod tests;
 
 pub use access::{Access, Variables};
-pub use line::{Line, PIECES_UNDER_WAY, Span};
+pub use entries::{advance, for_backup};
+pub use history::{Choice, History};
+pub use inventory::Span;
+pub use line::{End, Line, PIECES_UNDER_WAY};
 pub use name::Name;
 pub use plan::Plan;
+pub use prune::Retention;
 pub use replay::Restoration;
 pub use stretch::{Goal, Stretch};
 pub use target::Target;

@@ -1,5 +1,6 @@
 //! The list of members: which ones belong to the cluster, where to reach them, which ones vote.
 
+pub mod history;
 pub mod ids;
 pub mod table;
 

@@ -49,6 +49,7 @@ use crate::{mvcc, storage};
 use base::bbolt;
 
 pub use data_dir::{LeftBehind, find};
+pub use digest::state_digest;
 pub use inspect::{Status, hash_kv, status};
 pub use load::{Source, restore};
 pub use membership::Membership;

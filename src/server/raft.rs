@@ -8,6 +8,7 @@ mod applied;
 mod apply;
 mod arrivals;
 mod campaign;
+mod clock;
 mod config;
 mod divergence;
 mod force_new_cluster;
@@ -33,6 +34,7 @@ mod silence;
 mod start;
 mod succession;
 mod terms;
+mod timeline;
 mod traced;
 mod type_config;
 mod witness;
@@ -55,6 +57,7 @@ pub(crate) use answering::Answering;
 pub use applied::Applied;
 pub(crate) use apply::decode_logged;
 pub use apply::{Content, Notice, Origin, Outcome, Outlet};
+pub use clock::WallClock;
 pub use divergence::Divergence;
 pub use force_new_cluster::{FORCED_ENTRIES, Forced, force_new_cluster};
 pub use formats::{Formats, Note};
@@ -66,6 +69,7 @@ pub use proposing::ProposeError;
 pub use read_index::{Held, ReadError};
 pub use start::{FirstElection, Parts, StartError};
 pub use terms::Terms;
+pub use timeline::Timeline;
 pub use type_config::founding_membership;
 pub use workers::{Threads, Workers};
 
@@ -104,6 +108,7 @@ struct Shared {
     silence: silence::Silence,
     log: base::log::Meter,
     kept: log_store::Kept,
+    clock: WallClock,
 }
 
 /// How close to the leader's log a learner must be to become a voter, in entries: near enough that

@@ -51,6 +51,7 @@ pub use alarms::{COMPACTION_KEY, txn_takes_space};
 pub use command::{About, about, known_to_every_release, name_of};
 pub use connections::{RAISED_BY, has_data};
 pub use in_force::InForce;
+pub use mirror::discard_copy;
 pub use permission::{Denied, Judge};
 pub use view::View;
 
@@ -199,7 +200,17 @@ impl StateMachine {
     /// them, however they are divided into batches. An error comes from this member's disk; the
     /// member must stop.
     pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Applied>, storage::Error> {
-        let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(Vec::new()) };
+        Ok(self.apply_up_to(entries, i64::MAX)?.expect("no revision is greater"))
+    }
+
+    /// The same, unless an entry makes a revision beyond `limit`. Then nothing is written, and the
+    /// inner error is the number of entries before that one.
+    pub fn apply_up_to(
+        &mut self,
+        entries: Vec<Entry>,
+        limit: i64,
+    ) -> Result<Result<Vec<Applied>, usize>, storage::Error> {
+        let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(Ok(Vec::new())) };
         let snapshot = self.storage.snapshot();
         let mut batch = snapshot.batch();
         let (mut head, mut alarms, mut membership) = (self.head, self.alarms.clone(), None);
@@ -227,6 +238,9 @@ impl StateMachine {
                     apply::apply(state, command)?
                 }
             };
+            if head.revision.get() > limit {
+                return Ok(Err(applied.len()));
+            }
             applied.push(Applied::new(effects, head.revision));
         }
         batch.put_applied(last);
@@ -245,7 +259,7 @@ impl StateMachine {
         (self.head, self.alarms, self.standby) = (head, alarms, standby);
         self.position.applied = Some(last);
         self.position.membership = membership.or(self.position.membership.take());
-        Ok(applied)
+        Ok(Ok(applied))
     }
 
     /// Whether this member skips a command, since it holds no keys.

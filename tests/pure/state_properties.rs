@@ -70,11 +70,23 @@ fn membership() -> impl Strategy<Value = Operation> {
         version().prop_map(|target| Operation::DowngradeSet(DowngradeSet { target })),
         (id(), id(), prop::option::of(recovery())).prop_map(move |(cluster_id, id, recovery)| {
             let member = Some(member(id, false));
-            Operation::ForceNewCluster(ForceNewCluster { member, cluster_id, recovery })
+            Operation::ForceNewCluster(ForceNewCluster {
+                member,
+                cluster_id,
+                recovery,
+                history_id: 7,
+            })
         }),
         (id(), 0..2u64, prop::option::of(labels())).prop_map(|(id, incarnation, labels)| {
             let (name, client_urls) = ("name".into(), Vec::new());
-            Operation::MemberPublish(MemberPublish { id, name, client_urls, incarnation, labels })
+            Operation::MemberPublish(MemberPublish {
+                id,
+                name,
+                client_urls,
+                incarnation,
+                labels,
+                history: None,
+            })
         }),
         account().prop_map(|account| Operation::AccountSet(AccountSet { account })),
         (0..4u64, 0..3u64).prop_map(|(version, election)| {

@@ -232,6 +232,7 @@ impl Machine {
         };
         let (cluster, member) = (self.recovery.map_or(7, |it| it.cluster_id), self.id());
         let forced = ForceNewCluster {
+            history_id: 7,
             member: Some(Member { id: member.0, ..Member::default() }),
             cluster_id: cluster,
             recovery: self.recovery,

@@ -7,14 +7,18 @@
 #[path = "../../../src/server/backup"]
 #[allow(dead_code, reason = "nothing is written or restored here")]
 mod server {
+    mod entries;
+    mod history;
+    mod inventory;
     mod line;
     mod name;
     mod plan;
     mod seal;
     mod stretch;
+    mod times;
 
+    pub(super) use self::{history::History, stretch::Goal};
     use self::{line::Line, name::Name, stretch::Stretch};
-    pub(super) use self::{plan::Plan, stretch::Goal};
     use crate::stand_in::backup::{Error, Target};
     use base::proto::care::BackupPiece;
 
@@ -34,7 +38,7 @@ mod server {
     pub(super) async fn survey(target: &Target) -> Result<(), Error> {
         for cluster in Line::clusters(target).await? {
             for line in Line::all(target, cluster).await? {
-                let _ = (line.end().await, line.span().await, line.last_trial().await);
+                let _ = (line.end().await, line.spans().await, line.last_trial().await);
             }
         }
         Ok(())
@@ -44,7 +48,7 @@ mod server {
 use futures::executor::block_on;
 use prost::Message;
 
-use self::server::{Goal, Plan};
+use self::server::{Goal, History};
 use super::Script;
 use crate::{memory, stand_in::backup::Target};
 use base::proto::care::{BackupCheckpoint, BackupEntry, BackupPiece, Mark};
@@ -78,20 +82,25 @@ fn corrupted(mut script: Script<'_>) {
 
 fn planned(mut script: Script<'_>) {
     let (kind, wanted) = (script.byte(), number(&mut script));
+    let target = objects(script);
+    let _ = block_on(server::survey(&target));
+    let Ok(history) = block_on(History::choose(&target, &Default::default())) else { return };
     let goal = match kind % 4 {
         0 => Goal::Newest,
-        1 => Goal::Time(wanted.cast_signed()),
+        1 => {
+            let Ok(coverage) = block_on(history.coverage(wanted.cast_signed())) else { return };
+            let Ok(state) = coverage.state(true, "") else { return };
+            assert!(state.unix_ms <= wanted.cast_signed());
+            Goal::Index(state.index)
+        }
         2 => Goal::Revision(wanted.cast_signed()),
         _ => Goal::Index(wanted),
     };
-    let target = objects(script);
-    let _ = block_on(server::survey(&target));
-    let Ok(plan) = block_on(Plan::find(&target, None, goal)) else { return };
-    let _ = plan.stretch.bytes();
+    let Ok(plan) = block_on(history.plan(goal)) else { return };
+    let _ = plan.bytes();
     match goal {
         Goal::Newest => {}
-        Goal::Time(unix_ms) => assert!(plan.stretch.end.unix_ms <= unix_ms),
-        Goal::Revision(revision) => assert!(plan.stretch.end.revision <= revision),
+        Goal::Revision(revision) => assert!(plan.checkpoint.revision <= revision),
         Goal::Index(index) => assert_eq!(plan.stretch.end.index, index),
     }
 }
@@ -125,14 +134,21 @@ fn objects(mut script: Script<'_>) -> Target {
 }
 
 fn mark(index: u8) -> Mark {
-    Mark { term: 1, node: 1, index: index.into(), revision: index.into(), unix_ms: index.into() }
+    Mark {
+        term: 1,
+        node: 1,
+        index: index.into(),
+        revision: index.into(),
+        unix_ms: index.into(),
+        clock: None,
+    }
 }
 
 /// The two entries after an index.
 fn piece(after: u8) -> BackupPiece {
     let entry = BackupEntry { term: 1, node: 1, kind: 0, payload: "put".into() };
     let marks = vec![mark(after + 1), mark(after + 2)];
-    BackupPiece { after: Some(mark(after)), entries: vec![entry; 2], marks }
+    BackupPiece { after: Some(mark(after)), entries: vec![entry; 2], marks, ..Default::default() }
 }
 
 /// An intact object, and a backup of two lines with each kind of goal.

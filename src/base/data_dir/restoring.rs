@@ -17,19 +17,23 @@ const MARKER: &str = "restoring";
 pub const LOST_AND_FOUND: &str = "lost+found";
 
 /// A data directory that is being filled. Dropped before [`Restoring::finish`], it leaves nothing
-/// behind; interrupted, it leaves a directory that is refused.
+/// behind; interrupted, it leaves a directory that members refuse, and the next restore clears.
 #[derive(Debug)]
 pub struct Restoring {
     path: PathBuf,
     /// Whether the directory was made here.
     made: bool,
     finished: bool,
+    owner: Owner,
+    /// Locked while this process lives.
+    _marker: File,
 }
 
 impl Restoring {
     /// Makes a directory for a member. It may exist already if it is empty, or a new volume.
     pub fn begin(path: &Path, token: &str, identity: Identity) -> Result<Restoring, Error> {
         let at = |error| Error::Io { path: path.to_owned(), error };
+        clear_interrupted(path);
         let made = match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
             Ok(true) => false,
             Ok(false) if Restoring::is_new_volume(path) => false,
@@ -37,9 +41,9 @@ impl Restoring {
             Ok(false) | Err(_) => return Err(Error::NotEmpty(path.to_owned())),
         };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
-        let restoring = Restoring { path: path.to_owned(), made, finished: false };
-        File::create_new(path.join(MARKER)).map_err(at)?;
-        File::open(path).and_then(|dir| dir.sync_all()).map_err(at)?;
+        let _marker = File::create_new(path.join(MARKER)).map_err(at)?;
+        // Where locks don't work, nobody else gets one either.
+        let _ = _marker.try_lock();
         let member = Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 };
         let owner = Owner {
             format: WITH_KEYS,
@@ -51,7 +55,9 @@ impl Restoring {
             recovering: None,
             formerly: Vec::new(),
         };
-        write(path, &owner).map_err(at)?;
+        let restoring = Restoring { path: path.to_owned(), made, finished: false, owner, _marker };
+        File::open(path).and_then(|dir| dir.sync_all()).map_err(at)?;
+        write(path, &restoring.owner).map_err(at)?;
         // A directory that was there already may be open to others.
         DirBuilder::new().mode(0o700).create(restoring.state()).map_err(at)?;
         Ok(restoring)
@@ -68,6 +74,13 @@ impl Restoring {
         self.path.join("state")
     }
 
+    /// Replaces the ids that it was begun with.
+    pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
+        self.owner.member =
+            Some(Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 });
+        write(&self.path, &self.owner).map_err(|error| Error::Io { path: self.path.clone(), error })
+    }
+
     /// Makes it a directory like any other. Whatever was written to it must be durable.
     pub fn finish(mut self) -> Result<(), Error> {
         let at = |error| Error::Io { path: self.path.clone(), error };
@@ -80,20 +93,31 @@ impl Restoring {
 
 impl Drop for Restoring {
     fn drop(&mut self) {
-        if self.finished {
-            return;
-        }
-        // If something can't be removed the marker stays, since it goes last.
-        let all =
-            [fs::remove_dir_all(self.state()), fs::remove_file(self.path.join(IDENTITY_FILE))];
-        let is_gone = |gone: &io::Result<()>| match gone {
-            Ok(()) => true,
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        };
-        if all.iter().all(is_gone) && fs::remove_file(self.path.join(MARKER)).is_ok() && self.made {
+        if !self.finished && clear(&self.path) && self.made {
             let _ = fs::remove_dir(&self.path);
         }
     }
+}
+
+/// Removes what a restore has left whose process is gone.
+fn clear_interrupted(path: &Path) {
+    if let Ok(marker) = File::options().write(true).open(path.join(MARKER))
+        && marker.try_lock().is_ok()
+        // The restore may have finished just before.
+        && path.join(MARKER).exists()
+    {
+        clear(path);
+    }
+}
+
+/// Whether all of an unfinished restore is gone. Otherwise the marker stays, since it goes last.
+fn clear(path: &Path) -> bool {
+    let all = [fs::remove_dir_all(path.join("state")), fs::remove_file(path.join(IDENTITY_FILE))];
+    let is_gone = |gone: &io::Result<()>| match gone {
+        Ok(()) => true,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    all.iter().all(is_gone) && fs::remove_file(path.join(MARKER)).is_ok()
 }
 
 pub(super) fn refuse(path: &Path) -> Result<(), Error> {
@@ -127,6 +151,18 @@ mod tests {
         assert!(error.ends_with("was interrupted; remove it and restore again"), "{error}");
         restoring.finish().unwrap();
         assert_eq!(DataDir::open(&path, TOKEN).unwrap().identity(), Some(IDENTITY));
+    }
+
+    #[test]
+    fn a_restore_replaces_one_that_was_killed_and_not_one_that_runs() {
+        let folder = TempDir::new().unwrap();
+        let path = folder.path();
+        fs::create_dir_all(path.join("state/half")).unwrap();
+        fs::write(path.join(MARKER), "").unwrap();
+        let running = Restoring::begin(path, "t", IDENTITY).unwrap();
+        assert!(!path.join("state/half").exists());
+        assert!(matches!(Restoring::begin(path, "t", IDENTITY), Err(Error::NotEmpty(_))));
+        running.finish().unwrap();
     }
 
     #[test]

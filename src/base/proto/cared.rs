@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{
-    care::{BackupStatus, JoinAsked, KeyVersion},
+    care::{BackupStatus, HistoryIdentity, JoinAsked, KeyVersion, history_identity::Origin},
     command::Labels,
     mark::time,
     region::{RegionMember, Role},
@@ -20,11 +20,36 @@ impl BackupStatus {
         let behind = is_behind.then(|| format!("it is {} s behind", self.behind_ms / 1000));
         let told = |about: &str, why: &String| (!why.is_empty()).then(|| format!("{about}{why}"));
         let all = [
+            self.shipped.is_none().then(|| "nothing can be restored yet".to_owned()),
             behind,
             told("", &self.trouble),
             told("the last trial restore has failed: ", &self.trial_trouble),
         ];
         all.into_iter().flatten().chain(self.unfit.iter().cloned()).collect()
+    }
+}
+
+impl HistoryIdentity {
+    /// Whether it began on data directories of its parent, so that they don't tell the two apart.
+    pub fn shares_members(&self) -> bool {
+        matches!(self.origin(), Origin::ForcedRecovery | Origin::DiskCopy)
+    }
+
+    /// Its id, as `--history` takes it.
+    pub fn name(&self) -> String {
+        format!("{:016x}", self.id)
+    }
+
+    /// How it began, such as "restore of 3f…9c at revision 17".
+    pub fn beginning(&self) -> String {
+        let mut text = self.origin().as_str_name().to_lowercase().replace('_', " ");
+        if self.parent != 0 {
+            text += &format!(" of {:016x}", self.parent);
+        }
+        if self.revision != 0 {
+            text += &format!(" at revision {}", self.revision);
+        }
+        text
     }
 }
 

@@ -4,7 +4,7 @@ use std::{fmt, time::SystemTime};
 
 use chrono::DateTime;
 
-use super::care::Mark;
+use super::care::{Clock, Mark, Stamp};
 use crate::types::LogId;
 
 impl Mark {
@@ -15,6 +15,43 @@ impl Mark {
 
     pub fn id(&self) -> LogId {
         LogId { term: self.term, node: self.node, index: self.index }
+    }
+
+    /// The same revision and time at another entry.
+    pub fn moved_to(self, LogId { term, node, index }: LogId) -> Mark {
+        Mark { term, node, index, ..self }
+    }
+
+    /// With the time of the command that it has moved to. One without a stamp is in the batch
+    /// before it, unless its leader, of an earlier release, has stamped none.
+    pub fn stamped(self, stamp: Option<&Stamp>) -> Mark {
+        let Some(stamp) = stamp else {
+            let is_in_batch = self.clock.is_some_and(|clock| clock.term == self.term);
+            return if is_in_batch { self } else { self.untimed() };
+        };
+        let clock = Some(Clock { term: self.term, ..stamp.clock.unwrap_or_default() });
+        let next = Mark { unix_ms: stamp.unix_ms, clock, ..self };
+        match self.has_clock_of(&next) {
+            // Concurrent batches may enter the log in either order.
+            true => Mark { unix_ms: stamp.unix_ms.max(self.unix_ms), ..next },
+            false => next,
+        }
+    }
+
+    /// Its time becomes a mere position among others.
+    pub fn untimed(self) -> Mark {
+        Mark { clock: Some(Clock::default()), ..self }
+    }
+
+    /// Whether its time can be relied on.
+    pub fn is_timed(&self) -> bool {
+        self.clock.is_none_or(|clock| clock.is_confirmed)
+    }
+
+    /// Whether both times were read from one clock, with no step in between.
+    pub fn has_clock_of(&self, other: &Mark) -> bool {
+        let (one, other) = (self.clock.unwrap_or_default(), other.clock.unwrap_or_default());
+        one.process != 0 && (one.process, one.steps) == (other.process, other.steps)
     }
 }
 

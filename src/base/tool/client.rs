@@ -119,6 +119,11 @@ pub fn of_status(status: tonic::Status) -> Failure {
 }
 
 impl Connection {
+    /// Whether a flag or a variable names endpoints.
+    pub fn has_endpoints(&self) -> bool {
+        self.endpoints.is_some()
+    }
+
     /// One that no flag or variable has a say in.
     pub fn plain() -> Connection {
         let (cacert, cert, key, user, password) = Default::default();

@@ -1,12 +1,12 @@
-//! One history in a backup: finding it, adding to it, and where it ends.
+//! A part of a history without a gap: finding it, adding to it, and where it ends.
 
 use std::collections::BTreeSet;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 
-use super::{Error, Name, Target};
+use super::{Error, Name, Target, entries, name};
 use base::{
-    proto::care::{BackupCheckpoint, BackupPart, BackupPiece, Mark},
+    proto::care::{BackupCheckpoint, BackupEntry, BackupPart, BackupPiece, HistoryIdentity, Mark},
     types::ClusterId,
 };
 
@@ -14,6 +14,10 @@ use base::{
 /// something else than what was written.
 pub const PIECES_UNDER_WAY: usize = 8;
 
+/// Folders that are listed at a time.
+const LISTINGS_AT_ONCE: usize = 16;
+
+pub(super) const HISTORY: &str = "history";
 pub(super) const LOG: &str = "log";
 pub(super) const CHECKPOINTS: &str = "checkpoints";
 pub(super) const PARTS: &str = "parts";
@@ -28,19 +32,26 @@ pub struct Line {
     /// Of the member that began it. Clusters that are founded with the same flags have the same
     /// ids and terms, but not this.
     pub incarnation: u64,
+    /// `None` if an earlier release has begun it, or the record is lost.
+    pub history: Option<HistoryIdentity>,
 }
 
-/// What a line can restore, by the names of its objects.
-pub struct Span {
-    pub checkpoints: Vec<Name>,
-    pub newest: Name,
+/// Where a line ends.
+#[derive(Debug, PartialEq)]
+pub struct End {
+    /// The entry up to which it has no gap, with the last revision that it knows of.
+    pub mark: Mark,
+    /// That entry, unless the line ends with a checkpoint.
+    pub entry: Option<BackupEntry>,
+    /// See [`BackupPiece::uptime_ms`].
+    pub uptime_ms: u64,
 }
 
 impl Line {
     /// One that has no objects yet.
     pub fn new(target: &Target, cluster: ClusterId, begun: &Mark, incarnation: u64) -> Line {
         let (target, begun_ms, term) = (target.clone(), begun.unix_ms, begun.term);
-        Line { target, cluster, begun_ms, term, incarnation }
+        Line { target, cluster, begun_ms, term, incarnation, history: None }
     }
 
     /// The clusters that have something in a backup.
@@ -53,7 +64,7 @@ impl Line {
         Ok(names.iter().filter_map(id).collect())
     }
 
-    /// Those of a cluster, the oldest first.
+    /// Those of a cluster id. Within a history the oldest is first, whatever the clocks have said.
     pub async fn all(target: &Target, cluster: ClusterId) -> Result<Vec<Line>, Error> {
         let line = |name: &String| {
             let (begun_ms, rest) = name.split_once("-t")?;
@@ -67,8 +78,22 @@ impl Line {
         };
         let names = target.list(&format!("{:016x}", cluster.0)).await?;
         let mut lines: Vec<Line> = names.iter().filter_map(line).collect();
-        lines.sort_by_key(|line| line.begun_ms);
+        lines.sort_by_key(|line| (line.term, line.begun_ms));
+        for line in &mut lines {
+            line.history = line.recorded_history().await?;
+        }
         Ok(lines)
+    }
+
+    pub(super) async fn recorded_history(&self) -> Result<Option<HistoryIdentity>, Error> {
+        let names = self.target.list(&format!("{}/{HISTORY}", self.name())).await?;
+        Ok(names.iter().filter_map(|it| name::parse_history(it)).min_by_key(|it| it.id))
+    }
+
+    /// Records which history it belongs to.
+    pub async fn put_history(&self, history: HistoryIdentity) -> Result<(), Error> {
+        let path = format!("{}/{HISTORY}/{}", self.name(), name::of_history(&history));
+        self.target.put(&path, history).await
     }
 
     pub fn name(&self) -> String {
@@ -111,11 +136,11 @@ impl Line {
         Ok(names.into_iter().map(|name| (name, self.path(&folder, &name))).collect())
     }
 
-    /// Takes those out of a line's last pieces that can't be read, and returns why.
+    /// Takes those out of a line's last pieces that can't be read, and returns them with why.
     pub(super) async fn verify_end(
         &self,
         pieces: &mut Vec<(Name, String)>,
-    ) -> Result<Vec<Error>, Error> {
+    ) -> Result<Vec<(Name, Error)>, Error> {
         let firsts: BTreeSet<u64> = pieces.iter().map(|(name, _)| name.first).collect();
         let from = firsts.into_iter().nth_back(PIECES_UNDER_WAY - 1).unwrap_or(0);
         let last = pieces.split_off(pieces.partition_point(|(name, _)| name.first < from));
@@ -125,47 +150,43 @@ impl Line {
         for (piece, read) in last.into_iter().zip(read) {
             match read {
                 Ok(_) => pieces.push(piece),
-                Err(error) if error.is_loss() => lost.push(error),
+                Err(error) if error.is_loss() => lost.push((piece.0, error)),
                 Err(error) => return Err(error),
             }
         }
         Ok(lost)
     }
 
-    /// The entry up to which it has no gap, with the last revision and time that it knows of;
     /// `None` if it has nothing. A folder is begun only when all before it is there.
-    pub async fn end(&self) -> Result<Option<Mark>, Error> {
+    pub async fn end(&self) -> Result<Option<End>, Error> {
         for folder in self.names(LOG).await?.iter().rev() {
             let mut pieces = self.pieces(folder).await?;
             self.verify_end(&mut pieces).await?;
             if let Some((name, path)) = reach(folder.last, &pieces) {
                 let piece: BackupPiece = self.target.get(path).await?;
-                let last = piece.entries.last().ok_or_else(|| Error::Damaged(path.clone()))?;
-                return Ok(Some(Mark {
-                    term: last.term,
-                    node: last.node,
-                    index: name.last,
-                    ..name.mark()
-                }));
+                let last =
+                    entries::of_piece(&piece).last().ok_or_else(|| Error::Damaged(path.clone()))?;
+                let timed = entries::marks(&piece).pop().unwrap_or_default();
+                let timed = if timed.index == last.id.index { timed } else { timed.untimed() };
+                let mark = Mark { revision: name.revision, ..timed.moved_to(last.id) };
+                let entry = Some(entries::for_backup(&last));
+                return Ok(Some(End { mark, entry, uptime_ms: piece.uptime_ms }));
             }
         }
-        match self.checkpoints().await?.last() {
-            Some(name) => Ok(self.checkpoint(name).await?.mark),
-            None => Ok(None),
-        }
+        let Some(name) = self.checkpoints().await?.pop() else { return Ok(None) };
+        let BackupCheckpoint { mark, uptime_ms, .. } = self.checkpoint(&name).await?;
+        Ok(mark.map(|mark| End { mark, entry: None, uptime_ms }))
     }
 
-    /// `None` while it has no checkpoint.
-    pub async fn span(&self) -> Result<Option<Span>, Error> {
-        let checkpoints = self.checkpoints().await?;
-        let Some(mut newest) = checkpoints.last().copied() else { return Ok(None) };
-        if let Some(folder) = self.names(LOG).await?.pop() {
-            let pieces = self.pieces(&folder).await?;
-            let last = reach(folder.last, &pieces).map_or(0, |(name, _)| name.last);
-            let names = pieces.iter().map(|(name, _)| *name).filter(|name| name.last <= last);
-            newest = names.chain([folder, newest]).max_by_key(|name| name.index).unwrap_or(newest);
+    /// The names of its first and its last state, whatever is missing in between.
+    pub(super) async fn extent(&self) -> Result<(Name, Name), Error> {
+        let mut names = self.names(LOG).await?;
+        if let Some(folder) = names.last() {
+            names.extend(self.pieces(folder).await?.into_iter().map(|(name, _)| name));
         }
-        Ok(Some(Span { checkpoints, newest }))
+        names.extend(self.checkpoints().await?);
+        names.sort_by_key(|name| name.last);
+        Ok(names.first().copied().zip(names.pop()).unwrap_or_default())
     }
 
     /// The names of the pieces that go beyond an entry.
@@ -183,11 +204,12 @@ impl Line {
         let folders = self.names(LOG).await?;
         // One more: a deposed leader's may go further than that of its successor.
         let skipped = folders.partition_point(|folder| folder.last <= index).saturating_sub(2);
+        let mut wanted = folders[skipped..].to_vec();
+        wanted.retain(|folder| folder.last <= index || is_wanted(folder));
         let mut pieces = Vec::new();
-        for folder in &folders[skipped..] {
-            if folder.last <= index || is_wanted(folder) {
-                pieces.extend(self.pieces(folder).await?);
-            }
+        for some in wanted.chunks(LISTINGS_AT_ONCE) {
+            let listings: Vec<_> = some.iter().map(|folder| self.pieces(folder)).collect();
+            pieces.extend(try_join_all(listings).await?.into_iter().flatten());
         }
         pieces.retain(|(name, _)| name.last > index);
         pieces.sort();

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use base::proto::care::Mark;
+use base::proto::care::{HistoryIdentity, Mark};
 
 /// Of a piece, a folder of pieces, a checkpoint or a trial. They sort by their entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,9 +12,10 @@ pub struct Name {
     pub last: u64,
     /// In which its writer has led.
     pub term: u64,
-    /// The newest mark up to the last entry.
+    /// The newest entry up to the last whose revision is known; 0 if that is before the first.
     pub index: u64,
     pub revision: i64,
+    /// The time of the last entry.
     pub unix_ms: i64,
     pub bytes: u64,
     random: u32,
@@ -68,6 +69,25 @@ impl fmt::Display for Name {
         let Name { first, last, term, index, revision, unix_ms, bytes, random } = self;
         write!(f, "{first:020}-{last}-t{term}-i{index}-r{revision}-m{unix_ms}-b{bytes}-{random}")
     }
+}
+
+/// A new name that holds an identity, so that histories can be listed without the key.
+pub(super) fn of_history(history: &HistoryIdentity) -> String {
+    let HistoryIdentity { id, origin, parent, revision, index } = history;
+    format!("{id:016x}-o{origin}-p{parent:016x}-r{revision}-i{index}-{}", rand::random::<u32>())
+}
+
+/// `None` for what somebody else has put there.
+pub(super) fn parse_history(text: &str) -> Option<HistoryIdentity> {
+    let mut parts = text.split('-');
+    let mut next = |letter: &str| parts.next()?.strip_prefix(letter);
+    Some(HistoryIdentity {
+        id: u64::from_str_radix(next("")?, 16).ok()?,
+        origin: next("o")?.parse().ok()?,
+        parent: u64::from_str_radix(next("p")?, 16).ok()?,
+        revision: next("r")?.parse().ok()?,
+        index: next("i")?.parse().ok()?,
+    })
 }
 
 #[cfg(test)]

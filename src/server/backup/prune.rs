@@ -2,29 +2,56 @@
 
 use super::{
     Error, Line,
-    line::{CHECKPOINTS, LOG, PARTS, TRIALS},
+    line::{CHECKPOINTS, HISTORY, LOG, PARTS, TRIALS},
 };
 
+/// A state is too old only if both the wall clock and the leaders' monotonic clocks say so.
+#[derive(Clone, Copy, Debug)]
+pub struct Retention {
+    /// Milliseconds since 1970.
+    pub since_ms: i64,
+    /// See [`super::End::uptime_ms`].
+    pub since_uptime_ms: u64,
+}
+
 impl Line {
-    /// Leaves what the states since a time are made of, in this line and in the cluster's earlier
-    /// ones. `proven` is the entry of a checkpoint from which a trial has just reached the newest
-    /// state: that stays in any case.
-    pub async fn prune(&self, since_ms: i64, proven: u64) -> Result<(), Error> {
+    /// Leaves what the retained states are made of, in this line and the earlier ones of its
+    /// history. `proven` is the entry of a checkpoint from which a trial has just reached the
+    /// newest state: that stays in any case.
+    pub async fn prune(&self, retention: Retention, proven: u64) -> Result<(), Error> {
         let mut lines = Line::all(&self.target, self.cluster).await?;
-        lines.retain(|line| line.begun_ms <= self.begun_ms);
+        lines.truncate(lines.iter().position(|line| line.name() == self.name()).unwrap_or(0));
+        lines.retain(|line| line.history.is_some() && line.history == self.history);
         for line in lines {
-            let is_this = line.name() == self.name();
-            let span = line.span().await?;
-            let last_ms = span.as_ref().map_or(line.begun_ms, |span| span.newest.unix_ms);
-            let checkpoints = span.iter().flat_map(|span| &span.checkpoints);
-            let old = checkpoints.filter(|name| name.unix_ms <= since_ms).map(|name| name.index);
-            let kept = match is_this {
-                true => old.filter(|index| *index <= proven).max(),
-                false if last_ms < since_ms => Some(u64::MAX),
-                false => old.max(),
+            let uptime_ms = match line.end().await {
+                Err(error @ Error::Unreachable(_)) => return Err(error),
+                end => end.ok().flatten().map_or(0, |end| end.uptime_ms),
             };
-            if let Some(kept) = kept {
-                line.delete_before(kept).await?;
+            let last_ms = line.extent().await?.1.unix_ms.max(line.begun_ms);
+            if last_ms < retention.since_ms && uptime_ms <= retention.since_uptime_ms {
+                line.delete_before(u64::MAX).await?;
+                line.target.clear(&format!("{}/{HISTORY}", line.name())).await?;
+            } else {
+                line.trim(retention, u64::MAX).await?;
+            }
+        }
+        self.trim(retention, proven).await
+    }
+
+    /// Deletes what comes before the newest complete checkpoint that is too old, up to an entry.
+    async fn trim(&self, retention: Retention, limit: u64) -> Result<(), Error> {
+        let mut checkpoints = self.checkpoints().await?;
+        checkpoints.retain(|name| name.unix_ms <= retention.since_ms && name.index <= limit);
+        while let Some(name) = checkpoints.pop() {
+            let is_old = async {
+                let checkpoint = self.checkpoint(&name).await?;
+                self.check_parts(&checkpoint.parts).await?;
+                Ok(checkpoint.uptime_ms <= retention.since_uptime_ms)
+            };
+            match is_old.await {
+                Ok(true) => return self.delete_before(name.index).await,
+                Err(error @ Error::Unreachable(_)) => return Err(error),
+                Ok(false) | Err(_) => {}
             }
         }
         Ok(())

@@ -3,21 +3,17 @@
 use futures::{Stream, StreamExt, stream};
 use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::warn;
 
-use super::{Error, Goal, Plan, Stretch, Target};
+use super::{Error, Goal, Plan, Stretch, Target, entries};
 use crate::{
     raft::{Formats, decode_logged},
     state_machine::{Applied, Position, StateMachine},
-    storage::{Storage, off_thread},
+    storage::{Scope, Storage, off_thread},
 };
 use base::{
-    log::{Entry, EntryKind},
-    proto::{
-        care::{BackupPart, BackupPiece},
-        mark::time,
-    },
-    types::LogId,
+    log::Entry,
+    panics::contain,
+    proto::care::{BackupPart, BackupPiece, Mark},
 };
 
 /// Objects that are fetched ahead: parts have 8 MiB, pieces 4 MiB at most and mostly next to none.
@@ -27,6 +23,12 @@ const PIECES_AHEAD: usize = 32;
 /// A store that has a state of the backup.
 pub struct Restoration {
     storage: Storage,
+    /// The state that it has.
+    pub reached: Mark,
+    /// What is lost after that and may belong to the goal, a sentence each.
+    pub missing: Vec<String>,
+    /// Why later checkpoints were not used.
+    pub skipped: Vec<Error>,
 }
 
 impl Restoration {
@@ -40,25 +42,27 @@ impl Restoration {
         storage: Storage,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<Restoration, Error> {
-        let restoration = Restoration { storage };
         let goal = match plan.stretch.goal {
             goal @ Goal::Revision(_) => goal,
-            _ => Goal::Index(plan.stretch.end.index),
+            Goal::Newest | Goal::Index(_) => Goal::Index(plan.stretch.end.index),
         };
-        let mut earlier = None;
+        let (mut earlier, mut skipped) = (None, plan.skipped.clone());
         loop {
-            let plan = earlier.as_ref().unwrap_or(plan);
-            let lost = match restoration.import(plan, progress).await {
-                Ok(()) => {
-                    restoration.replay(&plan.stretch, progress, &mut |_, _| ()).await?;
-                    return Ok(restoration);
+            let tried = earlier.as_ref().unwrap_or(plan);
+            let lost = match Restoration::import(tried, storage.clone(), progress).await {
+                Ok(mut made) => {
+                    made.missing = [plan, tried].map(|it| it.stretch.missing.clone()).concat();
+                    made.missing.sort();
+                    made.missing.dedup();
+                    made.replay(&tried.stretch, progress, &mut |_, _| ()).await?;
+                    return Ok(Restoration { skipped, ..made });
                 }
                 Err(error) if error.is_loss() => error,
                 Err(error) => return Err(error),
             };
-            warn!(error = %lost, "a checkpoint of the backup cannot be read");
+            skipped.push(lost.clone());
             earlier =
-                Some(Plan::within(plan.line(), goal, plan.checkpoint.index).await?.ok_or(lost)?);
+                Some(Plan::within(plan.line(), goal, tried.checkpoint.index).await?.ok_or(lost)?);
         }
     }
 
@@ -68,11 +72,13 @@ impl Restoration {
 
     /// The checkpoint alone.
     pub async fn import(
-        &self,
         plan: &Plan,
+        storage: Storage,
         progress: &mut (dyn FnMut(u64) + Send),
-    ) -> Result<(), Error> {
-        let (content, mut import) = (&plan.content, self.storage.begin_import()?);
+    ) -> Result<Restoration, Error> {
+        // Earlier releases have shipped the credentials of connected clusters.
+        let storage = storage.limited_to(Scope::Backup);
+        let (content, mut import) = (&plan.content, storage.begin_import()?);
         let mut parts =
             fetched::<BackupPart>(&plan.line().target, content.parts.clone(), PARTS_AHEAD);
         while let Some(part) = parts.next().await {
@@ -86,12 +92,9 @@ impl Restoration {
             applied: content.mark.map(|mark| mark.id()),
             membership: content.membership_from.map(|from| (from.id(), content.membership.clone())),
         };
-        Ok(off_thread(move || import.finish(&position)).await?)
-    }
-
-    /// An empty one, for [`Restoration::import`].
-    pub fn empty(storage: Storage) -> Restoration {
-        Restoration { storage }
+        off_thread(move || import.finish(&position)).await?;
+        let reached = content.mark.unwrap_or_default();
+        Ok(Restoration { storage, reached, missing: Vec::new(), skipped: Vec::new() })
     }
 
     /// Goes on to a later state. `seen` is told what each entry did, and by when.
@@ -99,51 +102,76 @@ impl Restoration {
     /// # Errors
     /// [`Error::Lacks`] says how far it has come.
     pub async fn replay(
-        &self,
+        &mut self,
         stretch: &Stretch,
         progress: &mut (dyn FnMut(u64) + Send),
         seen: &mut (dyn FnMut(&Applied, i64) + Send),
     ) -> Result<(), Error> {
         let (mut machine, mut lost) = (StateMachine::open(self.storage.clone())?, None);
-        let revision =
-            if let Goal::Revision(revision) = stretch.goal { revision } else { i64::MAX };
-        let (until, mut known_ms) = ((stretch.end.index, revision), 0);
+        let limit = if let Goal::Revision(revision) = stretch.goal { revision } else { i64::MAX };
         let paths = stretch.pieces.iter().map(|(_, path)| path.clone()).collect();
         let mut pieces = fetched::<BackupPiece>(&stretch.line.target, paths, PIECES_AHEAD);
+        let mut end = stretch.end.index;
         for (name, path) in &stretch.pieces {
             let piece = match pieces.next().await {
                 Some(Err(error)) if error.is_loss() => {
                     lost = lost.or(Some(error));
                     continue;
                 }
-                Some(piece) if left(&machine, until) > 0 => piece?,
+                Some(piece) if self.reached.index < end => piece?,
                 Some(_) | None => break,
             };
-            let (marks, entries) = (piece.marks.clone(), following(&machine, piece));
-            let first = entries.first().map_or(u64::MAX, |entry| entry.id.index);
-            let (path, applied) = (
-                path.clone(),
-                off_thread(move || (apply(&mut machine, entries, until), machine)).await,
-            );
-            machine = applied.1;
-            for (at, applied) in
-                applied.0.map_err(|error| error.unwrap_or(Error::Newer(path)))?.iter().enumerate()
-            {
-                let mark = marks.iter().find(|mark| mark.index >= first + at as u64);
-                (known_ms, lost) = (mark.map_or(name.unix_ms, |mark| mark.unix_ms), None);
-                seen(applied, known_ms);
+            let (marks, entries) = (entries::marks(&piece), self.following(&piece, end));
+            let (path, count) = (path.clone(), entries.len());
+            let applied;
+            (applied, machine) =
+                off_thread(move || (apply(&mut machine, &entries, limit, &path), machine)).await;
+            let applied = applied?;
+            for entry in &applied {
+                let index = self.reached.index + 1;
+                let mark = marks.get(marks.partition_point(|mark| mark.index < index));
+                let (revision, unix_ms) =
+                    (entry.revision.get(), mark.map_or(name.unix_ms, |it| it.unix_ms));
+                (self.reached, lost) = (Mark { index, revision, unix_ms, ..self.reached }, None);
+                seen(entry, unix_ms);
+            }
+            self.reached =
+                machine.position().applied.map_or(self.reached, |id| self.reached.moved_to(id));
+            if applied.len() < count {
+                end = self.reached.index;
             }
             progress(name.bytes);
         }
-        if left(&machine, until) == 0 {
-            return Ok(());
-        }
-        let why = lost.map_or("the log has a gap".to_owned(), |lost| lost.to_string());
-        let when = if known_ms > 0 { format!(" of {}", time(known_ms)) } else { String::new() };
-        let reached = machine.revision();
+        let why = || lost.map_or("the log has a gap".to_owned(), |lost| lost.to_string());
+        self.conclude(stretch.goal, (self.reached.index < end).then(why))
+    }
+
+    /// `gap` is why not all entries were applied.
+    fn conclude(&mut self, goal: Goal, gap: Option<String>) -> Result<(), Error> {
+        let (reached, revision) = (self.reached, self.reached.revision);
+        let why = match (goal, gap) {
+            (Goal::Revision(wanted), gap) if wanted == revision => {
+                self.missing.extend(gap);
+                return Ok(());
+            }
+            (_, Some(gap)) => gap,
+            // A standby's copy, and a forced recovery, skip revisions.
+            (Goal::Revision(_), None) => format!("{goal} is not in the backup"),
+            (Goal::Newest | Goal::Index(_), None) => return Ok(()),
+        };
         Err(Error::Lacks(format!(
-            "{why}; revision {reached}{when} is the last before that, and can be restored with --to {reached}"
+            "{why}; {reached} is the last before that, and can be restored with --to {revision}"
         )))
+    }
+
+    /// The entries of a piece after the one that was applied last, up to `end`; none if the piece
+    /// does not have that one.
+    fn following(&self, piece: &BackupPiece, end: u64) -> Vec<Entry> {
+        let entries = entries::of_piece(piece).take_while(|entry| entry.id.index <= end);
+        match self.reached.id() {
+            last if last == piece.after.unwrap_or_default().id() => entries.collect(),
+            last => entries.skip_while(|entry| entry.id != last).skip(1).collect(),
+        }
     }
 }
 
@@ -156,51 +184,26 @@ fn fetched<M: Message + Default + 'static>(
     let target = target.clone();
     let fetch = move |path: String| {
         let target = target.clone();
-        AbortOnDropHandle::new(tokio::spawn(async move { target.get(&path).await }))
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            let read = contain(target.get(&path)).await;
+            read.unwrap_or_else(|panic| Err(Error::Unreachable(panic.to_string())))
+        }))
     };
     let ended = |error: tokio::task::JoinError| Err(Error::Unreachable(error.to_string()));
     stream::iter(paths).map(fetch).buffered(ahead).map(move |done| done.unwrap_or_else(ended))
 }
 
-/// How many entries can be applied at least, up to an index and a revision: hardly any makes more
-/// than one.
-fn left(machine: &StateMachine, (index, revision): (u64, i64)) -> u64 {
-    let entries = index.saturating_sub(machine.position().applied.map_or(0, |id| id.index));
-    entries.min(u64::try_from(revision - machine.revision().get()).unwrap_or(0))
-}
-
-/// The entries of a piece after the one that was applied last; none if it does not have that.
-fn following(machine: &StateMachine, piece: BackupPiece) -> Vec<Entry> {
-    let after = piece.after.unwrap_or_default().id();
-    let entries = piece.entries.into_iter().zip(after.index + 1..).map(|(entry, index)| {
-        let kinds = [EntryKind::Blank, EntryKind::Membership];
-        let kind = kinds.into_iter().find(|kind| *kind as u32 == entry.kind);
-        let id = LogId { term: entry.term, node: entry.node, index };
-        Entry { id, kind: kind.unwrap_or(EntryKind::Command), payload: entry.payload }
-    });
-    match machine.position().applied {
-        Some(last) if last == after => entries.collect(),
-        last => entries.skip_while(|entry| Some(entry.id) != last).skip(1).collect(),
-    }
-}
-
-/// The error is `None` for a command that this release does not know.
+/// Applies the entries of the piece at `path` that come before any revision beyond `limit`.
 fn apply(
     machine: &mut StateMachine,
-    entries: Vec<Entry>,
-    until: (u64, i64),
-) -> Result<Vec<Applied>, Option<Error>> {
-    let (mut entries, mut applied, formats) = (entries.into_iter(), Vec::new(), Formats::default());
-    loop {
-        let batch =
-            entries.by_ref().take(usize::try_from(left(machine, until)).unwrap_or(usize::MAX));
-        let batch: Vec<_> = batch
-            .map(|entry| decode_logged(entry, &formats))
-            .collect::<Result<_, _>>()
-            .map_err(|_| None)?;
-        if batch.is_empty() {
-            return Ok(applied);
-        }
-        applied.extend(machine.apply(batch).map_err(|error| Some(error.into()))?);
-    }
+    entries: &[Entry],
+    limit: i64,
+    path: &str,
+) -> Result<Vec<Applied>, Error> {
+    let formats = Formats::default();
+    let decoded = entries.iter().map(|entry| decode_logged(entry.clone(), &formats));
+    let decoded = decoded.collect::<Result<_, _>>().map_err(|_| Error::Newer(path.to_owned()))?;
+    machine
+        .apply_up_to(decoded, limit)?
+        .or_else(|count| apply(machine, &entries[..count], limit, path))
 }

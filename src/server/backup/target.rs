@@ -111,6 +111,11 @@ impl Target {
         Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
     }
 
+    /// The bytes of the objects in a folder.
+    pub(super) async fn size(&self, folder: &str) -> Result<u64, Error> {
+        Ok(self.listing(folder).await?.objects.iter().map(|object| object.size).sum())
+    }
+
     async fn listing(&self, folder: &str) -> Result<ListResult, Error> {
         let path = self.path(folder);
         let list = || async { self.client.store().await.list_with_delimiter(Some(&path)).await };

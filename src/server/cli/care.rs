@@ -1,24 +1,32 @@
 //! The tools for a bad day, and for the day before: `backup`, `history`, `diff`, `undo`, `upgrade`.
 
 mod backup;
+mod changes;
 mod diff;
 mod history;
 mod past;
 mod restore;
+mod scope;
+mod scratch;
 mod undo;
 mod upgrade;
+mod verify;
 
-use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, io::IsTerminal, path::PathBuf, process::ExitCode, time::Duration};
 
 use chrono::DateTime;
 use clap::{Args, Parser, Subcommand};
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::backup::{Access, Goal, Target, Variables};
+use crate::backup::{Access, Choice, Goal, History, Target, Variables};
 use base::{
-    proto::mark::now_ms,
+    proto::{
+        care::{Coverage, Mark},
+        mark::{now_ms, time},
+    },
     tool::{
         self, Parsed,
-        client::duration,
+        client::{duration, interrupted},
         failure::{self, Failure, failed},
     },
     types::ClusterId,
@@ -51,6 +59,8 @@ enum Backups {
     Status(backup::Status),
     /// Make the data directory of a member of a new cluster, or a snapshot for etcd.
     Restore(restore::Arguments),
+    /// Read every object, restore the backup into a temporary directory, and compare it.
+    Verify(verify::Arguments),
 }
 
 #[derive(Debug, Subcommand)]
@@ -87,6 +97,26 @@ struct Backup {
     /// The cluster, if the backup has several; see `orrery backup list`.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     cluster: Option<ClusterId>,
+
+    /// The history, if several have one cluster id; see `orrery backup list`.
+    #[arg(long, value_name = "ID", value_parser = hexadecimal)]
+    history: Option<u64>,
+}
+
+/// What to do if the state that is asked for is not known.
+#[derive(Clone, Copy, Debug, Args)]
+struct Fallback {
+    /// Take the nearest earlier state if a time is not covered, or the end of the backup is lost.
+    #[arg(long)]
+    allow_earlier: bool,
+}
+
+/// A state as people name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Moment {
+    Revision(i64),
+    /// Milliseconds since 1970 by this machine's clock, and how long ago, if it was given so.
+    Time(i64, Option<i64>),
 }
 
 /// `arguments` begin with one of [`WORDS`].
@@ -94,18 +124,37 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(tool::parse::<Command>(arguments).and_then(|parsed| match parsed {
         Parsed::Print(text) => Ok(text),
         Parsed::Run(command) => {
-            tokio::runtime::Runtime::new().map_err(failed)?.block_on(command.run())
+            // Reads FAILPOINTS; does nothing except in a build for tests.
+            let _failures = fail::FailScenario::setup();
+            tokio::runtime::Runtime::new().map_err(failed)?.block_on(command.run_until_signal())
         }
     }))
 }
 
 impl Command {
+    /// A signal drops the work, which removes what it has decrypted.
+    async fn run_until_signal(self) -> Result<String, Failure> {
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+        // Not without a terminal: a handler would defeat `nohup`.
+        let hangup = std::io::stderr().is_terminal().then(|| signal(SignalKind::hangup()));
+        let mut hangup = hangup.transpose().map_err(failed)?;
+        tokio::select! {
+            done = Box::pin(self.run()) => return done,
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            Some(()) = async { hangup.as_mut()?.recv().await } => {}
+        }
+        Err(interrupted("interrupted"))
+    }
+
     /// What is left to be printed.
     async fn run(self) -> Result<String, Failure> {
         match self {
             Command::Backup(Backups::List(it)) => it.run().await,
             Command::Backup(Backups::Status(it)) => it.run().await,
             Command::Backup(Backups::Restore(it)) => Box::pin(it.run()).await,
+            Command::Backup(Backups::Verify(it)) => Box::pin(it.run()).await,
             Command::History(it) => Box::pin(it.run()).await,
             Command::Diff(it) => Box::pin(it.run()).await,
             Command::Undo(it) => Box::pin(it.run()).await,
@@ -114,7 +163,34 @@ impl Command {
     }
 }
 
+impl Fallback {
+    /// The state of a history that a moment means.
+    async fn goal(self, history: &History, moment: Moment) -> Result<Goal, Failure> {
+        match moment {
+            Moment::Revision(revision) => Ok(Goal::Revision(revision)),
+            Moment::Time(unix_ms, _) => {
+                let coverage = history.coverage(unix_ms).await.map_err(failed)?;
+                Ok(Goal::Index(self.state(&coverage, "the backup")?.index))
+            }
+        }
+    }
+
+    /// As [`Coverage::state`], with a warning if it is an earlier one.
+    fn state(self, coverage: &Coverage, record: &str) -> Result<Mark, Failure> {
+        let mark = coverage.state(self.allow_earlier, record).map_err(failed)?;
+        if coverage.states.is_empty() {
+            let (asked, taken) = (time(coverage.unix_ms), time(mark.unix_ms));
+            eprintln!("Warning: {asked} is not covered by {record}; taking {taken}.");
+        }
+        Ok(mark)
+    }
+}
+
 impl Backup {
+    fn choice(&self) -> Choice {
+        Choice { cluster: self.cluster, id: self.history, owner: None }
+    }
+
     /// `why` is said if none is named.
     fn open(&self, why: &str) -> Result<Target, Failure> {
         let url =
@@ -132,24 +208,25 @@ impl Backup {
 }
 
 fn cluster_id(text: &str) -> Result<ClusterId, String> {
-    u64::from_str_radix(text, 16)
-        .map(ClusterId)
-        .map_err(|_| "expected hexadecimal digits".to_owned())
+    hexadecimal(text).map(ClusterId)
+}
+
+fn hexadecimal(text: &str) -> Result<u64, String> {
+    u64::from_str_radix(text, 16).map_err(|_| "expected hexadecimal digits".to_owned())
 }
 
 /// A revision, a time, or how long ago.
-fn moment(text: &str) -> Result<Goal, String> {
+fn moment(text: &str) -> Result<Moment, String> {
     if let Ok(revision @ 1..) = text.parse() {
-        return Ok(Goal::Revision(revision));
+        return Ok(Moment::Revision(revision));
     }
     if let Ok(ago) = duration(text.trim_end_matches(" ago")) {
-        return Ok(Goal::Time(
-            now_ms().saturating_sub(ago.as_millis().try_into().unwrap_or(i64::MAX)),
-        ));
+        let ago_ms = ago.as_millis().try_into().unwrap_or(i64::MAX);
+        return Ok(Moment::Time(now_ms().saturating_sub(ago_ms), Some(ago_ms)));
     }
     let expected = "expected a revision, a time with its zone such as 2026-12-20T14:03:07Z, or how long ago, such as 10m";
     let time = DateTime::parse_from_rfc3339(text).map_err(|_| expected)?;
-    Ok(Goal::Time(time.timestamp_millis()))
+    Ok(Moment::Time(time.timestamp_millis(), None))
 }
 
 #[cfg(test)]
@@ -163,17 +240,20 @@ mod tests {
 
     #[test]
     fn a_moment_is_a_revision_or_a_time_that_is_the_same_everywhere() {
-        assert_eq!(moment("17"), Ok(Goal::Revision(17)));
+        assert_eq!(moment("17"), Ok(Moment::Revision(17)));
         for text in
             ["1970-01-01T00:01:00Z", "1970-01-01 02:01:00+02:00", "1970-01-01t00:01:00.000z"]
         {
-            assert_eq!(moment(text), Ok(Goal::Time(60_000)), "{text}");
+            assert_eq!(moment(text), Ok(Moment::Time(60_000, None)), "{text}");
         }
         let before = now_ms() - 600_000;
         assert!(
-            matches!(moment("10m ago"), Ok(Goal::Time(it)) if (before..=now_ms() - 600_000).contains(&it))
+            matches!(moment("10m ago"), Ok(Moment::Time(it, Some(600_000))) if (before..=now_ms() - 600_000).contains(&it))
         );
-        for text in ["0", "-5", "1970-01-01T00:01:00", "yesterday", ""] {
+        for (text, seconds) in [("1h30m", 5400), ("1m30s", 90), ("2d", 172_800)] {
+            assert!(matches!(moment(text), Ok(Moment::Time(_, Some(it))) if it == seconds * 1000));
+        }
+        for text in ["0", "-5", "1h30", "1h-5m", "1970-01-01T00:01:00", "yesterday", ""] {
             assert!(moment(text).is_err(), "{text}");
         }
     }

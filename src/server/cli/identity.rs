@@ -97,7 +97,12 @@ pub(super) fn forced(
     let peer_ur_ls = config.peers.advertise.iter().map(ToString::to_string).collect();
     let (id, name) = (identity.member.0, config.name.clone());
     let member = Some(Member { id, name, peer_ur_ls, ..Member::default() });
-    let request = ForceNewCluster { member, cluster_id: identity.cluster.0, recovery };
+    let request = ForceNewCluster {
+        member,
+        cluster_id: identity.cluster.0,
+        recovery,
+        history_id: rand::random(),
+    };
     (config.settings.force_new_cluster || recovery.is_some()).then_some(request)
 }
 

@@ -15,19 +15,42 @@ pub(super) struct Progress {
     start: Instant,
     is_shown: bool,
     next: u64,
+    step: u64,
+    /// What [`Progress::add`] has counted.
+    done: u64,
 }
 
 impl Progress {
     /// For work that is counted in bytes.
     pub(super) fn new(what: &'static str) -> Progress {
         let style = "{msg} [{bar:40}] {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
+        Progress::styled(what, style, STEP_BYTES)
+    }
+
+    /// For work that is counted in keys.
+    pub(super) fn of_keys(what: &'static str) -> Progress {
+        Progress::styled(what, "{msg} [{bar:40}] {human_pos}/{human_len} keys, {eta} left", 1)
+    }
+
+    fn styled(what: &'static str, style: &str, step: u64) -> Progress {
         let style = ProgressStyle::with_template(style);
         let bar =
             ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::hidden()).with_message(what);
         if let Ok(style) = style {
             bar.set_style(style.progress_chars("=> "));
         }
-        Progress { bar, start: Instant::now(), is_shown: false, next: 0 }
+        Progress { bar, start: Instant::now(), is_shown: false, next: 0, step, done: 0 }
+    }
+
+    /// As [`Progress::at`], for some more.
+    pub(super) fn add(&mut self, more: u64, of: u64) {
+        self.done += more;
+        self.at(self.done, of);
+    }
+
+    /// Prints to standard output, above the bar.
+    pub(super) fn print(&self, text: &str) {
+        self.bar.suspend(|| base::tool::print(text));
     }
 
     /// May be called often: a call close to the last one does nothing.
@@ -35,7 +58,7 @@ impl Progress {
         if done < self.next {
             return;
         }
-        self.next = done + STEP_BYTES;
+        self.next = done + self.step;
         if !self.is_shown && self.start.elapsed() >= SHOWN_AFTER {
             // Draws nothing when standard error is no terminal.
             self.bar.set_draw_target(ProgressDrawTarget::stderr());

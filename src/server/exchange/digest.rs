@@ -14,6 +14,11 @@ use crate::{
 };
 use base::types::Revision;
 
+/// A digest of a store's keys, leases, users and roles.
+pub fn state_digest(snapshot: &Snapshot) -> Result<u64, Error> {
+    digest(snapshot, Head::read(snapshot)?.revision)
+}
+
 /// Never 0, and the same for all copies of one state that go on at `revision`. It leaves out what
 /// members of one etcd differ in: how far they have compacted, the time that their leases have
 /// left, and the salts of passwords. A new password shows in the auth revision.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Error, digest::digest, load::row, names};
 use crate::{
     alarm::{Alarm, Alarms},
-    cluster::{Row, table},
+    cluster::{Row, history, table},
     mvcc::{
         Head,
         transfer::{self, Stored},
@@ -16,7 +16,10 @@ use crate::{
     },
 };
 use base::{
-    proto::etcdserverpb::Member,
+    proto::{
+        care::{HistoryIdentity, history_identity},
+        etcdserverpb::Member,
+    },
     types::{ClusterId, LogId, Revision, SubRevision},
 };
 
@@ -116,6 +119,12 @@ pub(super) fn settle(
 ) -> Result<Settled, Error> {
     let snapshot = storage.snapshot();
     let (mut batch, mut revision) = (snapshot.batch(), Head::read(&snapshot)?.revision);
+    let mut begun = HistoryIdentity { revision: revision.get(), ..Default::default() };
+    begun.set_origin(match restored.origin {
+        Origin::Restore { .. } => history_identity::Origin::Restore,
+        Origin::Adoption { .. } => history_identity::Origin::Adoption,
+    });
+    history::branch(&mut batch, begun)?;
     if let Some(bump) = bump {
         revision = raise(&mut batch, revision, bump)?;
     }

@@ -7,7 +7,8 @@ use crate::{
     node::{self, Freshness, Node},
 };
 use base::proto::care::{
-    CareStatusRequest, CareStatusResponse, HistoryRequest, HistoryResponse, Mark, MomentRequest,
+    CareStatusRequest, CareStatusResponse, Coverage, HistoryRequest, HistoryResponse, Mark,
+    MomentRequest, ResolveRequest,
     care_server::{self, CareServer},
 };
 
@@ -25,10 +26,21 @@ pub(crate) fn service(node: &Node, header: &Header) -> CareServer<Care> {
 impl care_server::Care for Care {
     async fn status(
         &self,
-        _: Request<CareStatusRequest>,
+        request: Request<CareStatusRequest>,
     ) -> Result<Response<CareStatusResponse>, Status> {
-        let (members, header) = (self.care.status().await, self.header.now().await?);
+        let members = match request.get_ref().check_backup {
+            true => self.care.checked_status().await?,
+            false => self.care.status().await,
+        };
+        let header = self.header.now().await?;
         Ok(Response::new(CareStatusResponse { header, members }))
+    }
+
+    async fn resolve(
+        &self,
+        request: Request<ResolveRequest>,
+    ) -> Result<Response<Coverage>, Status> {
+        Ok(Response::new(self.care.resolve(request.into_inner()).await?))
     }
 
     async fn moment(&self, request: Request<MomentRequest>) -> Result<Response<Mark>, Status> {

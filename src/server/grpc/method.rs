@@ -179,6 +179,7 @@ pub(crate) const ALL: &[Method] = &[
     method(THROUGHPUT, "Show", Kind::Unary, CURRENT_ROOT),
     method(THROUGHPUT, "Set", Kind::Unary, CURRENT_ROOT),
     method(CARE, "Status", Kind::Unary, ROOT),
+    method(CARE, "Resolve", Kind::Unary, ROOT),
     method(CARE, "Moment", Kind::Unary, ROOT),
     method(CARE, "History", Kind::Unary, CURRENT_ROOT),
     Method { learner: Learner::Serves, ..method(HEALTH, "Check", Kind::Unary, Access::Open) },

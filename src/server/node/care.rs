@@ -1,14 +1,14 @@
 //! What a cluster does to look after itself: backups, finding damage, and letting members join.
 //!
-//! None of it adds a command to the log. Members ask each other ([`Care::ask`]), and one of an
-//! older release that does not know the questions is passed over.
+//! None of it needs a new format of commands. Members ask each other ([`Care::ask`]), and one of
+//! an older release that does not know the questions is passed over.
 
 mod damage;
 mod digests;
 mod joining;
 mod overview;
 mod shipping;
-mod timeline;
+mod time;
 
 use std::{
     path::PathBuf,
@@ -25,10 +25,10 @@ use tokio::sync::{Mutex, watch};
 pub use joining::{Admits, ask_to_join};
 pub use overview::{Overview, Survey};
 
-use self::timeline::Timeline;
 use crate::{
     backup::Target,
-    cluster::{Labels, Members},
+    cluster::{Labels, Members, history},
+    connection,
     node::{
         Ended, Error, Freshness,
         members::question,
@@ -41,7 +41,7 @@ use crate::{
 use base::{
     proto::care::{
         CareAnswer, CareAsked, CareStatusRequest, HistoryRequest, HistoryResponse, KeyVersion,
-        Mark, MemberCare, MomentRequest, care_asked::Question,
+        Mark, MemberCare, ResolveRequest, care_asked::Question,
     },
     types::{Identity, MemberId, Revision},
 };
@@ -74,7 +74,8 @@ pub struct Care(Arc<Shared>);
 
 struct Shared {
     parts: Parts,
-    timeline: Timeline,
+    /// Whether other members' clocks contradict this one's, and no quorum confirms it.
+    clock_drifts: watch::Sender<bool>,
     backup: watch::Sender<shipping::Progress>,
     damage: watch::Sender<Option<damage::Damage>>,
     /// How this member's keys differ from those of a majority of the voters, once they do.
@@ -135,16 +136,15 @@ impl Reception {
 impl Care {
     /// The handle, and the work behind it.
     pub(crate) fn new(parts: Parts, reception: &Reception) -> (Care, BoxFuture<'static, ()>) {
-        let (timeline, backup, damage, outvoted, admissions, survey) = Default::default();
-        let shared = Shared { parts, timeline, backup, damage, outvoted, admissions, survey };
+        let (clock_drifts, backup, damage, outvoted, admissions, survey) = Default::default();
+        let shared = Shared { parts, clock_drifts, backup, damage, outvoted, admissions, survey };
         let care = Care(Arc::new(shared));
         // It is set only here.
         let _ = reception.0.set(Arc::downgrade(&care.0));
         let own = care.clone();
         let work = async move {
-            let Shared { parts, timeline, .. } = &*own.0;
             join_all([
-                timeline.keep(&parts.raft, &parts.storage).boxed(),
+                own.keep_confirming_clock().boxed(),
                 own.keep_backup().boxed(),
                 own.keep_comparing().boxed(),
                 own.keep_sound().boxed(),
@@ -158,15 +158,29 @@ impl Care {
 
     /// What each member that answers says of itself.
     pub async fn status(&self) -> Vec<MemberCare> {
-        let answers = self.ask_all(Question::Status(CareStatusRequest {}), ANSWER_TIMEOUT).await;
+        let answers =
+            self.ask_all(Question::Status(CareStatusRequest::default()), ANSWER_TIMEOUT).await;
         answers.into_iter().filter_map(|(_, answer)| answer.ok()?.status).collect()
     }
 
-    /// The last mark up to a time, by the member that was furthest then.
+    /// The same, after the leader has checked that the objects of its backup are there.
+    ///
+    /// # Errors
+    /// The leader does not answer that.
+    pub async fn checked_status(&self) -> Result<Vec<MemberCare>, Error> {
+        let mut all = self.status().await;
+        for leader in all.iter_mut().filter(|member| member.backup.is_some()) {
+            let asked = Question::Status(CareStatusRequest { check_backup: true });
+            let answer = self.ask(MemberId(leader.id), asked, shipping::CHECK_TIMEOUT * 2).await;
+            *leader = answer.ok().and_then(|answer| answer.status).ok_or(Error::Timeout)?;
+        }
+        Ok(all)
+    }
+
+    /// The state at a time, as earlier releases ask for it.
     pub async fn moment(&self, unix_ms: i64) -> Option<Mark> {
-        let answers =
-            self.ask_all(Question::Moment(MomentRequest { unix_ms }), ANSWER_TIMEOUT).await;
-        answers.into_iter().filter_map(|(_, it)| it.ok()?.moment).max_by_key(|mark| mark.index)
+        let coverage = self.resolve(ResolveRequest { unix_ms, ago_ms: None }).await.ok()?;
+        coverage.state(false, "").ok()
     }
 
     /// A page of the versions of a key.
@@ -183,7 +197,7 @@ impl Care {
         let before = Revision::from_wire(asked.before);
         let found = off_thread(move || view.keys().versions(&asked.key, before)).await?;
         let versions = found.into_iter().map(|kv| KeyVersion {
-            unix_ms: self.0.timeline.time_of(kv.mod_revision).unwrap_or(0),
+            unix_ms: self.parts().raft.applied().timeline().time_of(kv.mod_revision).unwrap_or(0),
             kv: Some(kv),
         });
         Ok(HistoryResponse { versions: versions.collect(), compact_revision })
@@ -209,6 +223,8 @@ impl Care {
 
     fn own_status(&self) -> MemberCare {
         let Parts { identity, name, formats, settings, options, .. } = self.parts();
+        let snapshot = self.parts().storage.snapshot();
+        let standby = connection::standby(&snapshot).ok().filter(|it| !it.name.is_empty());
         MemberCare {
             id: identity.member.0,
             name: name.clone(),
@@ -220,6 +236,8 @@ impl Care {
             damage: self.0.damage.borrow().as_ref().map(|it| it.what.clone()).unwrap_or_default(),
             backup_to: options.backup.as_ref().map_or("", Target::url).to_owned(),
             backup: self.backup_status(),
+            owner: history::owner(&snapshot).ok(),
+            standby_prefix: standby.map(|standby| standby.prefix),
         }
     }
 
@@ -232,8 +250,14 @@ impl Care {
         Box::pin(async move {
             let mut answer = CareAnswer::default();
             match question {
+                Question::Status(CareStatusRequest { check_backup: true }) => {
+                    let backup = self.checked_backup_status().await;
+                    answer.status = Some(MemberCare { backup, ..self.own_status() });
+                }
                 Question::Status(_) => answer.status = Some(self.own_status()),
-                Question::Moment(asked) => answer.moment = self.0.timeline.at(asked.unix_ms),
+                Question::Moment(asked) => answer.moment = self.moment(asked.unix_ms).await,
+                Question::Clock(_) => answer.now = Some(self.parts().raft.clock().now()),
+                Question::Coverage(asked) => answer.coverage = Some(self.coverage(asked).await?),
                 Question::Read(name) => self.read_backup(&name).await?,
                 Question::Digest(asked) => answer.digest = self.digest(asked).await?,
                 Question::Differs(differs) => self.differs(&differs),
@@ -260,6 +284,9 @@ impl Care {
         let asked = Box::new(CareAsked { question: Some(question) });
         match question::ask(raft.peers(), member, asked, timeout).await {
             Ok(answer) if answer.trouble.is_empty() => Ok(*answer),
+            Ok(answer) if answer.trouble.ends_with(&Unanswered::Older.to_string()) => {
+                Err(Unanswered::Older)
+            }
             Ok(answer) => Err(Unanswered::Trouble(answer.trouble)),
             Err(error) if question::is_unknown(&error) => Err(Unanswered::Older),
             Err(_) => Err(Unanswered::Silent),

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::{sync::oneshot, time::timeout};
 
-use super::terms::Terms;
+use super::{terms::Terms, timeline::Timeline};
 
 /// Time after which a wait for an entry counts as a stall. Far below the shortest lease, and far
 /// above the time that an ordinary batch takes.
@@ -18,7 +18,7 @@ const STALL_MIN: Duration = Duration::from_millis(50);
 ///
 /// Kept apart from openraft's own metrics because those wake every waiter at every change.
 #[derive(Clone, Default)]
-pub struct Applied(Arc<(Mutex<Progress>, Terms)>);
+pub struct Applied(Arc<(Mutex<Progress>, Terms, Timeline)>);
 
 #[derive(Default)]
 struct Progress {
@@ -39,6 +39,11 @@ impl Applied {
     /// The terms of the applied entries.
     pub fn terms(&self) -> &Terms {
         &self.0.1
+    }
+
+    /// The times of the applied entries.
+    pub fn timeline(&self) -> &Timeline {
+        &self.0.2
     }
 
     /// Returns once the entry at `index` has been applied.

@@ -17,7 +17,7 @@ use tracing::{debug, info, warn};
 
 pub(crate) use handle::{ApplyHandle, SnapshotData, open_position};
 
-use super::{applied::Applied, formats::Formats, meter::Metered, traced::Traced};
+use super::{applied::Applied, formats::Formats, meter::Metered, timeline::Timed, traced::Traced};
 use crate::{
     cluster,
     settings::Settings,
@@ -152,7 +152,7 @@ impl Applier {
         self.applied.close();
     }
 
-    fn apply(&mut self, entries: Vec<state_machine::Entry>) -> io::Result<()> {
+    fn apply(&mut self, mut entries: Vec<state_machine::Entry>) -> io::Result<()> {
         let Some(last) = entries.last().map(|entry| entry.id) else { return Ok(()) };
         if self.gaps == Gaps::Refused {
             check_continues(self.machine.position().applied, &entries)?;
@@ -161,6 +161,7 @@ impl Applier {
         let spans = self.traced.apply(entries.iter().map(|entry| entry.id));
         let contents = entries.iter().map(|entry| (entry.id, content(entry)));
         let contents: Vec<(LogId, Content)> = contents.collect();
+        let times: Vec<Timed> = entries.iter_mut().map(take_time).collect();
         let (start, metered) = (Instant::now(), Metered::begin(&entries));
         let mut applied = self.machine.apply(entries).map_err(io::Error::other)?;
         metered.end(&applied, self.settings.warning_apply_duration);
@@ -168,6 +169,8 @@ impl Applier {
         for ((id, _), applied) in contents.iter().zip(&applied) {
             self.applied.terms().applied(id.term, applied.revision);
         }
+        let timed = contents.iter().zip(times).zip(&applied);
+        self.applied.timeline().extend(timed.map(|(((id, _), time), it)| (*id, time, it.revision)));
         self.tell_watchers(&mut applied);
         drop(spans);
         let outcomes = contents
@@ -238,6 +241,7 @@ impl Applier {
         self.machine = StateMachine::open_telling(storage, in_force).map_err(io::Error::other)?;
         self.read_terms().map_err(io::Error::other)?;
         self.hub.reset(self.machine.revision());
+        self.applied.timeline().extend([(id, Timed::Unknown, self.machine.revision())]);
         (self.outlet)(Notice::Replaced(id));
         self.applied.advance(id.index);
         METERS.snapshots.applying.dec();
@@ -275,6 +279,13 @@ fn check_continues(applied: Option<LogId>, entries: &[state_machine::Entry]) -> 
         before = Some(entry.id.index);
     }
     Ok(())
+}
+
+fn take_time(entry: &mut state_machine::Entry) -> Timed {
+    match &mut entry.payload {
+        Payload::Command(command) => Timed::Command(command.stamp.take()),
+        Payload::Blank | Payload::Membership(_) => Timed::Internal,
+    }
 }
 
 fn content(entry: &state_machine::Entry) -> Content {

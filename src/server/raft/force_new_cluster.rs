@@ -120,7 +120,7 @@ mod tests {
 
     fn force(files: &FaultyFiles, storage: &Storage) -> Option<Forced> {
         let member = Some(Member { id: 7, ..Member::default() });
-        let request = ForceNewCluster { member, cluster_id: 5, recovery: None };
+        let request = ForceNewCluster { member, cluster_id: 5, recovery: None, history_id: 7 };
         force_new_cluster(Arc::new(files.clone()), options(), storage, request).unwrap()
     }
 

@@ -7,13 +7,14 @@ use openraft::{
     impls::{ProgressResponder, leader_id_adv::LeaderId},
     vote::RaftLeaderId,
 };
+use prost::Message;
 
 use super::{
-    Raft,
+    Raft, WallClock,
     runs::Run,
     type_config::{EncodedCommand, TypeConfig},
 };
-use base::types::TraceContext;
+use base::{proto::care::CommandOutline, types::TraceContext};
 
 /// Why a command was not committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +40,7 @@ impl Raft {
     ) -> Vec<Result<(), ProposeError>> {
         let count = commands.len();
         let open = self.open().await;
-        let proposed = open.client_write_many(traced(commands, traces)).await;
+        let proposed = open.client_write_many(self.batch(commands, traces)).await;
         // The commands are in the log or refused before openraft is replaced.
         let run = open.leave();
         let Ok(results) = proposed else {
@@ -56,7 +57,7 @@ impl Raft {
     pub(crate) async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
         let (responder, committed, result) = ProgressResponder::new();
         let open = self.open().await;
-        let write = open.write(EncodedCommand { bytes: command, trace: None });
+        let write = open.write(EncodedCommand::new(self.stamped(&command)));
         let write = write.with_leader(LeaderId::new(term, self.0.id.0)).responder(responder);
         write.await.map_err(|_| ProposeError::NotLeader)?;
         let run = open.leave();
@@ -78,7 +79,7 @@ impl Raft {
         let leader = LeaderId::new(term, self.0.id.0);
         let open = self.open().await;
         let mut submitted = Vec::with_capacity(commands.len());
-        for command in traced(commands, traces) {
+        for command in self.batch(commands, traces) {
             let (responder, result) = ProgressResponder::complete_only();
             let write = open.write(command).with_leader(leader).responder(responder);
             submitted.push(write.await.is_ok().then_some(result));
@@ -94,6 +95,31 @@ impl Raft {
             }
             fates
         }
+    }
+
+    /// The clock that this member's commands are stamped with while it leads.
+    pub fn clock(&self) -> &WallClock {
+        &self.0.clock
+    }
+
+    fn batch(
+        &self,
+        mut commands: Vec<Bytes>,
+        traces: Vec<(usize, TraceContext)>,
+    ) -> impl Iterator<Item = EncodedCommand> + use<> {
+        if let Some(first) = commands.first_mut() {
+            *first = self.stamped(first);
+        }
+        traced(commands, traces)
+    }
+
+    /// Encoded messages merge when they are concatenated.
+    fn stamped(&self, command: &[u8]) -> Bytes {
+        let stamp = CommandOutline { stamp: Some(self.0.clock.now()), connection_set: None };
+        let mut stamped = Vec::with_capacity(command.len() + stamp.encoded_len());
+        stamped.extend_from_slice(command);
+        stamp.encode_raw(&mut stamped);
+        stamped.into()
     }
 }
 

@@ -124,9 +124,8 @@ impl Raft {
         parts.workers.run("apply", applying)?;
         parts.workers.run("log", parts.writer.run())?;
         raise_vote(&parts.log, applied.terms().at_least(0)).await?;
-        let durable = parts.storage.clone();
+        let (durable, (leader_shown, leader)) = (parts.storage.clone(), watch::channel(None));
         let log = LogStore::new(parts.log, Arc::new(move || durable.durable()), traced.clone());
-        let (leader_shown, leader) = watch::channel(None);
         let (kept, campaigns) = (log.kept.clone(), Arc::new(AtomicBool::new(true)));
         let makings = Makings {
             id: parts.id,
@@ -160,6 +159,7 @@ impl Raft {
             heard: heard.clone(),
             silence: Silence::default(),
             log: meter,
+            clock: super::WallClock::new(),
             kept,
         }));
         let incoming = Incoming::new(raft.clone(), heard.clone(), parts.storage, log);

@@ -9,11 +9,12 @@ use super::{
     recovery::Next,
 };
 use crate::{
-    cluster::{Members, Row, table},
+    cluster::{Members, Row, history, table},
     storage::Batch,
 };
 use base::{
     proto::{
+        care::{HistoryIdentity, history_identity::Origin},
         command::{Bootstrap, ForceNewCluster, MemberAdd, MemberPublish},
         etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
     },
@@ -94,6 +95,10 @@ impl Replicated for MemberPublish {
         let id = MemberId(self.id);
         let labels = self.labels.unwrap_or_default();
         let before = members.check_publish(id, self.incarnation, labels.role())?;
+        history::member_started(batch, &members, self.incarnation)?;
+        if let Some(begun) = &self.history {
+            history::put(batch, begun);
+        }
         let mut row = before.clone();
         row.member.name = self.name;
         row.member.client_ur_ls = self.client_urls;
@@ -112,13 +117,17 @@ impl Replicated for MemberPublish {
 impl Replicated for ForceNewCluster {
     const ABOUT: About = About::cluster(None);
 
-    fn carry_out(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+    fn carry_out(
+        self,
+        State { batch, head, index, .. }: State<'_, '_>,
+    ) -> Result<Effects, Failure> {
         let member = match self.member {
             Some(member) if member.id != 0 => member,
             Some(_) | None => return Err(Rejection::Malformed("a member without an id").into()),
         };
         let next = self.recovery.as_ref().map(Next::read).transpose()?;
         let (members, id) = (Members::read(batch)?, MemberId(member.id));
+        let (origin, revision) = (Origin::ForcedRecovery.into(), head.revision.get());
         let compacted = match next {
             Some(next) => next.begin(batch, head, (&members, id))?,
             None => {
@@ -128,6 +137,12 @@ impl Replicated for ForceNewCluster {
                 None
             }
         };
+        if self.history_id != 0 {
+            history::branch(
+                batch,
+                HistoryIdentity { id: self.history_id, origin, parent: 0, revision, index },
+            )?;
+        }
         for other in members.rows.iter().filter(|row| row.member.id != id.0) {
             table::remove(batch, other);
         }

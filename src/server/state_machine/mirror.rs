@@ -5,6 +5,8 @@ mod copy;
 
 use std::sync::Arc;
 
+pub use copy::discard_copy;
+
 use super::{
     Failure, Rejection,
     apply::Effects,

@@ -414,7 +414,14 @@ fn members_come_start_vote_move_and_go() {
     let publish = |incarnation| {
         let client_urls = vec!["http://c".into()];
         let (name, labels) = ("two".into(), None);
-        Operation::MemberPublish(MemberPublish { id: 2, name, client_urls, incarnation, labels })
+        Operation::MemberPublish(MemberPublish {
+            id: 2,
+            name,
+            client_urls,
+            incarnation,
+            labels,
+            history: None,
+        })
     };
     assert!(machine.apply(publish(77)).members_changed);
     assert!(!machine.apply(publish(77)).members_changed);

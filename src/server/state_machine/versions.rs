@@ -201,7 +201,7 @@ mod tests {
     fn force(id: u64) -> Operation {
         let member = Some(Member { id, ..Member::default() });
         let (cluster_id, recovery) = (6, None);
-        Operation::ForceNewCluster(ForceNewCluster { member, cluster_id, recovery })
+        Operation::ForceNewCluster(ForceNewCluster { member, cluster_id, recovery, history_id: 7 })
     }
 
     #[test]

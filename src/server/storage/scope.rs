@@ -13,6 +13,8 @@ pub enum Scope {
     /// Members, versions, alarms and regions, but nothing that clients store: no keys, leases or
     /// users.
     Cluster,
+    /// All but the connections to other clusters, which hold credentials.
+    Backup,
 }
 
 /// The rows of [`Table::Meta`] that concern clients' data.
@@ -24,6 +26,7 @@ impl Scope {
     pub(super) fn has(self, key: &[u8]) -> bool {
         match self {
             Scope::Everything => true,
+            Scope::Backup => key.first() != Some(&(Table::Connections as u8)),
             Scope::Cluster => is_of_cluster(key),
         }
     }

@@ -115,6 +115,9 @@ pub enum MetaKey {
     Budgets = 18,
     /// The term that no header falls below, a u64; no row unless the state was restored or adopted.
     LeastTerm = 19,
+    /// An `orrery.HistoryIdentity`; no row at a member that ran an earlier release when the history
+    /// began.
+    History = 20,
 }
 
 impl MetaKey {

@@ -5,10 +5,10 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::{Backup, past::Cluster};
-use crate::backup::Line;
+use crate::backup::{History, Span};
 use base::{
     proto::{
-        care::{BackupStatus, Mark},
+        care::{BackupStatus, CareStatusRequest, Mark},
         mark::time,
     },
     tool::{
@@ -38,53 +38,75 @@ pub(super) struct Status {
 
 impl List {
     pub(super) async fn run(self) -> Result<String, Failure> {
-        let (target, mut spans) = (self.backup.open("there is no backup to list")?, Vec::new());
-        let clusters = Line::clusters(&target).await.map_err(failed)?;
-        for cluster in
-            clusters.into_iter().filter(|it| self.backup.cluster.is_none_or(|id| id == *it))
-        {
-            for line in Line::all(&target, cluster).await.map_err(failed)? {
-                spans.extend(
-                    line.span().await.map_err(failed)?.map(|span| (cluster.to_string(), span)),
-                );
+        let target = self.backup.open("there is no backup to list")?;
+        let histories = History::all(&target, &self.backup.choice()).await.map_err(failed)?;
+        let mut rows = Vec::new();
+        for history in &histories {
+            for line in &history.lines {
+                let (spans, missing) = line.spans().await.map_err(failed)?;
+                let name = history.identity.name();
+                missing.iter().for_each(|what| eprintln!("Missing in history {name}: {what}."));
+                rows.extend(spans.into_iter().map(|span| Row { history, span }));
             }
         }
-        spans.sort_by_key(|(_, span)| span.newest.unix_ms);
-        let rows = spans.iter().map(|(cluster, span)| {
-            let bytes = span.checkpoints.last().map_or(0, |name| name.bytes);
-            (cluster, span.checkpoints[0].mark(), span.newest.mark(), span.checkpoints.len(), bytes)
-        });
-        if self.output.format == Format::Json {
-            let all = rows.map(|(cluster, from, to, checkpoints, bytes)| {
-                json!({ "cluster": cluster, "from": as_json(Some(from)), "to": as_json(Some(to)), "checkpoints": checkpoints, "bytes": bytes })
-            });
-            return Ok(format!("{:#}\n", Value::from_iter(all)));
+        if rows.is_empty() {
+            return Err(failed(format!("{} has nothing that can be restored", target.url())));
         }
-        if spans.is_empty() {
-            return Ok(format!("{} has nothing that can be restored.\n", target.url()));
-        }
+        rows.sort_by_key(|row| row.span.newest.unix_ms);
         let columns =
-            ["CLUSTER", "FROM", "TO", "REVISIONS", "CHECKPOINTS", "SIZE"].map(Column::left);
-        Ok(table(
-            columns,
-            rows.map(|(cluster, from, to, checkpoints, bytes)| {
-                let revisions = format!("{} to {}", from.revision, to.revision);
-                [
-                    cluster.clone(),
-                    time(from.unix_ms),
-                    time(to.unix_ms),
-                    revisions,
-                    checkpoints.to_string(),
-                    HumanBytes(bytes).to_string(),
-                ]
-            }),
-        ))
+            ["CLUSTER", "FROM", "TO", "REVISIONS", "CHECKPOINTS", "SIZE", "HISTORY", "ORIGIN"];
+        Ok(match self.output.format {
+            Format::Json => format!("{:#}\n", Value::from_iter(rows.iter().map(Row::json))),
+            Format::Table => table(columns.map(Column::left), rows.iter().map(Row::cells)),
+        })
+    }
+}
+
+/// A row of the list.
+struct Row<'a> {
+    history: &'a History,
+    span: Span,
+}
+
+impl Row<'_> {
+    fn bytes(&self) -> u64 {
+        self.span.checkpoints.last().map_or(0, |name| name.bytes)
+    }
+
+    fn json(&self) -> Value {
+        let Row { history: History { cluster, identity, .. }, span } = self;
+        json!({
+            "cluster": cluster.to_string(),
+            "from": as_json(Some(span.checkpoints[0].mark())),
+            "to": as_json(Some(span.newest.mark())),
+            "checkpoints": span.checkpoints.len(),
+            "bytes": self.bytes(),
+            "history": identity.name(),
+            "origin": identity.beginning(),
+        })
+    }
+
+    fn cells(&self) -> [String; 8] {
+        let (from, to) = (self.span.checkpoints[0], self.span.newest);
+        [
+            self.history.cluster.to_string(),
+            time(from.unix_ms),
+            time(to.unix_ms),
+            format!("{} to {}", from.revision, to.revision),
+            self.span.checkpoints.len().to_string(),
+            HumanBytes(self.bytes()).to_string(),
+            self.history.identity.name(),
+            self.history.identity.beginning(),
+        ]
     }
 }
 
 impl Status {
     pub(super) async fn run(self) -> Result<String, Failure> {
-        let members = Cluster::reach(&self.connection).await?.status().await?;
+        let members = Cluster::reach(&self.connection)
+            .await?
+            .status(CareStatusRequest { check_backup: true })
+            .await?;
         let members = members.ok_or_else(|| {
             failed("--endpoints must name an Orrery of a release that makes backups")
         })?;
@@ -103,6 +125,7 @@ impl Status {
                 json!({
                     "target": to, "leader": leader.name, "restorable": as_json(shipped), "behindSeconds": behind,
                     "checkpoint": as_json(checkpoint), "trial": as_json(trial), "troubles": troubles,
+                    "history": status.history.map(|history| history.name()),
                 })
             ),
             Format::Table => format!(
@@ -115,6 +138,12 @@ impl Status {
                 words(trial)
             ),
         });
+        if let Some(history) = status.history.filter(|_| self.output.format == Format::Table) {
+            print(&format!("History:     {} ({})\n", history.name(), history.beginning()));
+        }
+        if !status.is_checked {
+            eprintln!("Warning: the leader's release does not check that the objects are there.");
+        }
         if troubles.is_empty() { Ok(String::new()) } else { Err(failed(troubles.join("; "))) }
     }
 }

@@ -7,10 +7,10 @@ use clap::Args;
 use tonic::Code;
 
 use super::{
-    Backup,
+    Backup, Fallback, Moment,
     diff::difference,
     moment,
-    past::{Cluster, Restored, State},
+    past::{Cluster, Past, Restored, State},
 };
 use crate::{
     backup::{self, Goal, Stretch},
@@ -37,7 +37,10 @@ pub(super) struct Arguments {
     /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m. What is
     /// compacted comes from the backup [default: as far back as the cluster itself has it].
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
-    since: Option<Goal>,
+    since: Option<Moment>,
+
+    #[command(flatten)]
+    fallback: Fallback,
 
     #[command(flatten, next_help_heading = "Reaching the cluster")]
     connection: Connection,
@@ -51,11 +54,13 @@ type Versions = BTreeMap<i64, KeyVersion>;
 
 impl Arguments {
     pub(super) async fn run(self) -> Result<String, Failure> {
-        let (cluster, key) = (Cluster::reach(&self.connection).await?, Bytes::from(self.key));
+        let (cluster, key) =
+            (Cluster::reach(&self.connection).await?, Bytes::from(self.key.clone()));
         let (mut versions, floor) = here(&cluster, &key).await?;
         let mut text = String::new();
         if let Some(since) = self.since {
-            let then = cluster.state(since, &self.backup).await?;
+            let past = Past::of(&cluster, &self.key, &self.backup, self.fallback).await?;
+            let then = past.state(Some(since)).await?;
             let current = then
                 .range(RangeRequest { key: key.clone(), ..Default::default() })
                 .await?
@@ -68,8 +73,8 @@ impl Arguments {
                     .filter(|_| !versions.contains_key(&first))
                     .map(|kv| (first, KeyVersion { kv: Some(kv), unix_ms: 0 })),
             );
-            if let State::Restored(restored) = then {
-                versions.extend(replayed(&restored, &key, floor).await.map_err(failed)?);
+            if let State::Restored(mut restored) = then {
+                versions.extend(replayed(&mut restored, &key, floor).await.map_err(failed)?);
             }
         } else if floor > 0 {
             text = format!(
@@ -114,9 +119,13 @@ async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure
 }
 
 /// The versions between a restored state and the floor.
-async fn replayed(restored: &Restored, key: &Bytes, floor: i64) -> Result<Versions, backup::Error> {
-    let (line, mut versions) = (restored.plan.line(), Versions::new());
-    let from = backup::mark(restored.view.snapshot())?.unwrap_or_default();
+async fn replayed(
+    restored: &mut Restored,
+    key: &Bytes,
+    floor: i64,
+) -> Result<Versions, backup::Error> {
+    let (line, mut versions) = (&restored.line, Versions::new());
+    let from = restored.restoration.reached;
     let stretch = Stretch::find(line, from, Goal::Revision(floor.max(from.revision))).await?;
     let mut seen = |applied: &Applied, unix_ms| {
         let changed = applied.events.iter().filter_map(|event| event.kv.as_ref());

@@ -1,26 +1,22 @@
 //! A cluster as it was: from its own history while that reaches back, and otherwise from its
 //! backup.
 
-use std::{fs::Permissions, os::unix::fs::PermissionsExt};
-
 use bytes::Bytes;
-use tempfile::TempDir;
 use tonic::{Code, service::interceptor::InterceptedService, transport::Channel};
 
-use super::{Backup, restore::restore};
+use super::{Backup, Fallback, Moment, restore::restore, scratch::Scratch};
 use crate::{
-    backup::{Goal, Plan, Restoration},
+    backup::{Choice, History, Line, Restoration},
     mvcc,
-    storage::{Place, Storage},
 };
 use base::{
     proto::{
-        care::{CareStatusRequest, MemberCare, MomentRequest, care_client::CareClient},
+        care::{CareStatusRequest, Coverage, MemberCare, ResolveRequest, care_client::CareClient},
         etcdserverpb::{
             RangeRequest, RangeResponse, StatusRequest, StatusResponse, kv_client::KvClient,
             maintenance_client::MaintenanceClient,
         },
-        mvccpb::KeyValue,
+        mark::time,
     },
     tool::{
         client::{AsUser, Connection, of_status},
@@ -28,8 +24,6 @@ use base::{
     },
     types::ClusterId,
 };
-
-const PAGE_KEYS: i64 = 1000;
 
 pub(super) type Wire = InterceptedService<Channel, AsUser>;
 
@@ -50,8 +44,19 @@ pub(super) enum State<'a> {
 pub(super) struct Restored {
     pub(super) view: mvcc::View,
     pub(super) restoration: Restoration,
-    pub(super) plan: Plan,
-    _dir: TempDir,
+    pub(super) line: Line,
+    _scratch: Scratch,
+}
+
+/// Finds the states of a cluster, within one prefix.
+pub(super) struct Past<'a> {
+    cluster: &'a Cluster,
+    /// What the member says of itself; `None` for an etcd.
+    member: Option<MemberCare>,
+    /// A key that this cluster itself holds, and so has its revisions.
+    probe: Bytes,
+    backup: &'a Backup,
+    fallback: Fallback,
 }
 
 impl Cluster {
@@ -74,67 +79,147 @@ impl Cluster {
     }
 
     /// `None` for an etcd, or an older release.
-    pub(super) async fn status(&self) -> Result<Option<Vec<MemberCare>>, Failure> {
-        match self.care().status(CareStatusRequest {}).await {
+    pub(super) async fn status(
+        &self,
+        request: CareStatusRequest,
+    ) -> Result<Option<Vec<MemberCare>>, Failure> {
+        match self.care().status(request).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             answer => Ok(Some(answer.map_err(of_status)?.into_inner().members)),
         }
     }
 
-    /// `backup` is needed only for what the cluster itself no longer has.
-    pub(super) async fn state(&self, goal: Goal, backup: &Backup) -> Result<State<'_>, Failure> {
-        let revision = match goal {
-            Goal::Revision(revision) => revision,
-            Goal::Time(unix_ms) => match self.care().moment(MomentRequest { unix_ms }).await {
-                Ok(mark) if mark.get_ref().revision > 0 => mark.get_ref().revision,
-                Err(status) if status.code() != Code::Unimplemented => {
-                    return Err(of_status(status));
-                }
-                Ok(_) | Err(_) => {
-                    let why = format!(
-                        "no member remembers the revision of {goal}, so it takes a revision or a backup"
-                    );
-                    return self.restored(goal, backup, &why).await;
-                }
-            },
-            Goal::Newest | Goal::Index(_) => 0,
-        };
-        let any =
-            RangeRequest { key: Bytes::from_static(&[0]), revision, ..RangeRequest::default() };
-        match self.kv().range(any).await {
-            Ok(answer) if revision == 0 => {
-                Ok(State::Here(self, answer.get_ref().header.unwrap_or_default().revision))
+    /// What the member that was reached says of itself.
+    pub(super) async fn member(&self) -> Result<Option<MemberCare>, Failure> {
+        let (all, id) =
+            (self.status(Default::default()).await?, self.was.header.unwrap_or_default().member_id);
+        Ok(all.into_iter().flatten().find(|member| member.id == id))
+    }
+
+    /// This cluster's own history in a backup, unless flags choose one.
+    pub(super) fn choice(&self, backup: &Backup, member: Option<&MemberCare>) -> Choice {
+        let own = Some(ClusterId(self.was.header.unwrap_or_default().cluster_id));
+        match backup.choice() {
+            Choice { id: None, cluster, .. } if cluster.or(own) == own => {
+                Choice { cluster: own, id: None, owner: member.and_then(|it| it.owner.clone()) }
             }
-            Ok(_) => Ok(State::Here(self, revision)),
+            chosen => chosen,
+        }
+    }
+}
+
+impl<'a> Past<'a> {
+    /// # Errors
+    /// The member's data is in doubt, or keys with the prefix are another cluster's.
+    pub(super) async fn of(
+        cluster: &'a Cluster,
+        prefix: &str,
+        backup: &'a Backup,
+        fallback: Fallback,
+    ) -> Result<Past<'a>, Failure> {
+        let member = cluster.member().await?;
+        let MemberCare { name, damage, standby_prefix, .. } = member.clone().unwrap_or_default();
+        if !damage.is_empty() {
+            return Err(failed(format!("the data of member {name} is in doubt: {damage}")));
+        }
+        if let Some(held) = standby_prefix.filter(|held| !prefix.starts_with(held)) {
+            return Err(failed(format!(
+                "this cluster has the past only of keys that begin with {held}; ask its source about others"
+            )));
+        }
+        let probe =
+            Bytes::copy_from_slice(if prefix.is_empty() { &[0] } else { prefix.as_bytes() });
+        Ok(Past { cluster, member, probe, backup, fallback })
+    }
+
+    /// The current state for `None`. The backup is needed only for what the cluster no longer has.
+    pub(super) async fn state(&self, moment: Option<Moment>) -> Result<State<'a>, Failure> {
+        let state = match moment {
+            None => return self.at_revision(0).await,
+            Some(Moment::Revision(revision)) => return self.at_revision(revision).await,
+            Some(Moment::Time(unix_ms, ago_ms)) => {
+                self.at_time(ResolveRequest { unix_ms, ago_ms }).await?
+            }
+        };
+        if state.revision() == 1
+            && self.member.as_ref().is_some_and(|it| it.standby_prefix.is_some())
+        {
+            return Err(failed(
+                "this cluster had no keys of its source at that time; give a revision",
+            ));
+        }
+        Ok(state)
+    }
+
+    async fn at_time(&self, asked: ResolveRequest) -> Result<State<'a>, Failure> {
+        const RECORD: &str = "the members' memory";
+        let coverage = match self.cluster.care().resolve(asked).await {
+            // An earlier release would answer by any member's clock.
+            Err(status) if status.code() == Code::Unimplemented => Coverage::of(&[], asked.unix_ms),
+            answer => answer.map_err(of_status)?.into_inner(),
+        };
+        let is_future = coverage.before.is_some() && coverage.after.is_none();
+        let may_be_in_backup = coverage.states.is_empty() && !is_future;
+        if may_be_in_backup && (self.backup.backup.is_some() || coverage.before.is_none()) {
+            let why = format!(
+                "no member remembers the revision of {}{}, so it takes a revision or a backup",
+                time(coverage.unix_ms),
+                coverage.after.map_or(String::new(), |it| format!(
+                    " (the first covered time is {})",
+                    time(it.unix_ms)
+                ))
+            );
+            return self.restored(Moment::Time(coverage.unix_ms, None), &why).await;
+        }
+        self.at_revision(self.fallback.state(&coverage, RECORD)?.revision).await
+    }
+
+    async fn at_revision(&self, revision: i64) -> Result<State<'a>, Failure> {
+        let probe = RangeRequest {
+            key: self.probe.clone(),
+            revision,
+            count_only: true,
+            ..Default::default()
+        };
+        match self.cluster.kv().range(probe).await {
+            Ok(answer) if revision == 0 => {
+                Ok(State::Here(self.cluster, answer.get_ref().header.unwrap_or_default().revision))
+            }
+            Ok(_) => Ok(State::Here(self.cluster, revision)),
             Err(status) if status.message().ends_with("has been compacted") => {
                 let why = format!("revision {revision} has been compacted, so it takes a backup");
-                self.restored(Goal::Revision(revision), backup, &why).await
+                self.restored(Moment::Revision(revision), &why).await
             }
             Err(status) => Err(of_status(status)),
         }
     }
 
-    async fn restored(&self, goal: Goal, backup: &Backup, why: &str) -> Result<State<'_>, Failure> {
-        let cluster =
-            backup.cluster.unwrap_or(ClusterId(self.was.header.unwrap_or_default().cluster_id));
-        let plan = Plan::find(&backup.open(why)?, Some(cluster), goal).await.map_err(failed)?;
-        plan.stretch
+    async fn restored(&self, moment: Moment, why: &str) -> Result<State<'a>, Failure> {
+        let choice = self.cluster.choice(self.backup, self.member.as_ref());
+        let history = History::choose(&self.backup.open(why)?, &choice).await.map_err(failed)?;
+        let plan =
+            history.plan(self.fallback.goal(&history, moment).await?).await.map_err(failed)?;
+        let scratch = Scratch::new(None)?;
+        let restoration = Box::pin(restore(&plan, &scratch.storage()?)).await?;
+        restoration
             .missing
             .iter()
             .for_each(|missing| eprintln!("Missing in the backup: {missing}."));
-        let dir = tempfile::Builder::new()
-            .prefix("orrery-past-")
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir()
-            .map_err(failed)?;
-        let storage = Storage::open(Place::Directory(dir.path())).map_err(failed)?;
-        let restoration = restore(&plan, &storage).await?;
-        let view = mvcc::View::new(storage.snapshot()).map_err(failed)?;
-        Ok(State::Restored(Box::new(Restored { view, restoration, plan, _dir: dir })))
+        State::restored(restoration, plan.line(), scratch)
     }
 }
 
 impl State<'_> {
+    /// The state of a store in a scratch directory.
+    pub(super) fn restored(
+        restoration: Restoration,
+        line: &Line,
+        _scratch: Scratch,
+    ) -> Result<Self, Failure> {
+        let view = mvcc::View::new(restoration.storage().snapshot()).map_err(failed)?;
+        Ok(State::Restored(Box::new(Restored { view, restoration, line: line.clone(), _scratch })))
+    }
+
     pub(super) fn revision(&self) -> i64 {
         match self {
             State::Here(_, revision) => *revision,
@@ -150,25 +235,6 @@ impl State<'_> {
                 Ok(answer.map_err(of_status)?.into_inner())
             }
             State::Restored(restored) => restored.view.range(&range).map_err(failed),
-        }
-    }
-
-    /// All of a range, page by page.
-    pub(super) async fn read(
-        &self,
-        (key, range_end): (Bytes, Bytes),
-    ) -> Result<Vec<KeyValue>, Failure> {
-        let (mut next, mut all) = (
-            RangeRequest { key, range_end, limit: PAGE_KEYS, ..RangeRequest::default() },
-            Vec::new(),
-        );
-        loop {
-            let page = self.range(next.clone()).await?;
-            all.extend(page.kvs);
-            match all.last().filter(|_| page.more) {
-                Some(last) => next.key = [&last.key[..], &[0]].concat().into(),
-                None => return Ok(all),
-            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `orrery backup restore`: says what it has found, and then makes a data directory or a snapshot.
+//! `orrery backup restore`: makes a data directory or a snapshot, and says which state that has.
 
 use std::{
     io,
@@ -8,24 +8,24 @@ use std::{
 use clap::Args;
 use indicatif::HumanBytes;
 
-use super::{Backup, moment};
+use super::{Backup, Fallback, Moment, moment, scratch::Scratch};
 use crate::{
-    backup::{Goal, Plan, Restoration},
+    backup::{Goal, History, Plan, Restoration},
     cli::{new_member::NewMember, progress::Progress},
     cluster::ids,
     connection,
     exchange::{self, Bump, Restored},
-    state_machine::RAISED_BY,
-    storage::{Place, Storage},
+    state_machine::{self, RAISED_BY},
+    storage::{Place, Storage, off_thread},
 };
 use base::{
     data_dir::Restoring,
-    proto::mark::time,
+    proto::{connect::Stage, mark::time},
     tool::{
         failure::{Failure, failed},
         print,
     },
-    types::{Identity, MemberId, Revision},
+    types::{ClusterId, Identity, MemberId, Revision},
 };
 
 const API_SERVERS: &str = "\
@@ -38,7 +38,10 @@ pub(super) struct Arguments {
     /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago [default: the newest
     /// state].
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
-    to: Option<Goal>,
+    to: Option<Moment>,
+
+    #[command(flatten)]
+    fallback: Fallback,
 
     /// Add this to the revision and compact the history, so that clients list anew; 0 for neither.
     #[arg(long, value_name = "N", default_value_t = RAISED_BY.cast_unsigned())]
@@ -48,7 +51,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
     snapshot: Option<PathBuf>,
 
-    /// Only say what is found.
+    /// Restore into a temporary directory, and only say what is found.
     #[arg(long)]
     dry_run: bool,
 
@@ -61,51 +64,49 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) async fn run(self) -> Result<String, Failure> {
-        let (target, goal) =
-            (self.backup.open("there is no backup to restore")?, self.to.unwrap_or(Goal::Newest));
+        let target = self.backup.open("there is no backup to restore")?;
         let (identity, restored) = self.member.cluster()?;
-        let plan = Plan::find(&target, self.backup.cluster, goal).await.map_err(failed)?;
-        let restored = self.apart(restored, &plan, goal);
-        print(&self.found(&plan, goal, restored.members.len()));
+        let history = History::choose(&target, &self.backup.choice()).await.map_err(failed)?;
+        let goal = match self.to {
+            Some(moment) => self.fallback.goal(&history, moment).await?,
+            None => Goal::Newest,
+        };
+        let plan = history.plan(goal).await.map_err(failed)?;
+        let (missing, end) = (plan.stretch.missing.join("; "), plan.stretch.end);
+        if goal == Goal::Newest && !missing.is_empty() && !self.fallback.allow_earlier {
+            return Err(failed(format!(
+                "the newest state is missing: {missing}; --allow-earlier takes {end}"
+            )));
+        }
         if self.dry_run {
+            let scratch = Scratch::new(None)?;
+            self.fill(&plan, restored, &scratch.storage()?).await?;
             return Ok(String::new());
         }
         if let Some(file) = &self.snapshot {
-            let revision = self.write_snapshot(&plan, &restored, file).await?;
+            let revision = self.write_snapshot(&plan, restored, file).await?;
             return Ok(format!("Saved {} at revision {revision}.\n", file.display()));
         }
-        let (dir, cluster) = (self.member.data_dir(), restored.cluster);
-        let restoring = Restoring::begin(
-            &dir,
-            &self.member.initial_cluster_token,
-            Identity { cluster, ..identity },
-        );
-        let restoring = restoring.map_err(failed)?;
-        let (_, revision) = self.fill(&plan, &restored, &restoring.state()).await?;
+        let (dir, token) = (self.member.data_dir(), &self.member.initial_cluster_token);
+        let mut restoring = Restoring::begin(&dir, token, identity).map_err(failed)?;
+        let storage = Storage::open(Place::Directory(&restoring.state())).map_err(failed)?;
+        let (cluster, revision) = self.fill(&plan, restored, &storage).await?;
+        drop(storage);
+        restoring.bind(Identity { cluster, ..identity }).map_err(failed)?;
         restoring.finish().map_err(failed)?;
         Ok(format!("Made {} for cluster {cluster}, at revision {revision}.\n", dir.display()))
     }
 
-    /// Gives the cluster an id that depends on its state. Members that were restored to different
-    /// states then refuse each other, and so do those of the old cluster.
-    fn apart(&self, restored: Restored, plan: &Plan, goal: Goal) -> Restored {
-        let (end, by_revision) = (plan.stretch.end, matches!(goal, Goal::Revision(_)));
-        let state = format!(
-            "{} {} {} {by_revision} {}",
-            plan.line().name(),
-            end.index,
-            end.revision,
-            self.bump_revision
-        );
+    /// An id that depends on the state, however that was named. Members that were restored to
+    /// different states then refuse each other, and so do those of the old cluster.
+    fn cluster_id(&self, restored: &Restored, plan: &Plan, index: u64) -> ClusterId {
+        let state = format!("{} {index} {}", plan.line().name(), self.bump_revision);
         let members = restored.members.iter().map(|member| MemberId(member.id));
-        Restored {
-            cluster: ids::cluster_id(members.chain([ids::member_id(&[], &state, None)])),
-            ..restored
-        }
+        ids::cluster_id(members.chain([ids::member_id(&[], &state, None)]))
     }
 
-    fn found(&self, plan: &Plan, goal: Goal, members: usize) -> String {
-        let (end, checkpoint) = (plan.stretch.end, plan.checkpoint);
+    fn found(&self, plan: &Plan, made: &Restoration, members: usize) -> String {
+        let (end, checkpoint) = (made.reached, plan.checkpoint);
         let mut text = format!(
             "Found {end} of cluster {}:\na checkpoint of {} at revision {}, and {} of log.\n",
             plan.line().cluster,
@@ -113,8 +114,8 @@ impl Arguments {
             checkpoint.revision,
             HumanBytes(plan.stretch.bytes())
         );
-        text += &match plan.stretch.missing.join(";\n").as_str() {
-            "" if goal == Goal::Newest => {
+        text += &match made.missing.join(";\n").as_str() {
+            "" if self.to.is_none() => {
                 "Nothing that was shipped is missing; later writes never reached the backup.\n"
                     .to_owned()
             }
@@ -126,39 +127,40 @@ impl Arguments {
             by => format!("The revision is raised by {by} and the history compacted, so that clients list anew.\n"),
         };
         if members > 1 && self.snapshot.is_none() {
-            let to = if let Goal::Revision(revision) = goal {
-                revision.to_string()
-            } else {
-                time(end.unix_ms)
+            let to = match self.to {
+                Some(Moment::Time(unix_ms, _)) if self.fallback.allow_earlier => {
+                    time(unix_ms) + " --allow-earlier"
+                }
+                Some(Moment::Time(unix_ms, _)) => time(unix_ms),
+                Some(Moment::Revision(_)) | None => end.revision.to_string(),
             };
             text += &format!("Restore the other members with --to {to}.\n");
         }
         text + API_SERVERS
     }
 
+    /// Returns the id and the revision of the new cluster.
     async fn fill(
         &self,
         plan: &Plan,
-        restored: &Restored,
-        dir: &Path,
-    ) -> Result<(Storage, Revision), Failure> {
-        let storage = Storage::open(Place::Directory(dir)).map_err(failed)?;
-        restore(plan, &storage).await?;
-        if connection::standby(&storage.snapshot()).map_err(failed)?.copy.is_some() {
-            return Err(failed(
-                "the cluster was copying its source just then; choose another moment",
-            ));
-        }
-        let bump = (self.bump_revision > 0).then_some(Bump(self.bump_revision));
-        let settled = exchange::rehouse(&storage, bump, restored).map_err(failed)?;
+        restored: Restored,
+        storage: &Storage,
+    ) -> Result<(ClusterId, Revision), Failure> {
+        let made = restore(plan, storage).await?;
+        print(&self.found(plan, &made, restored.members.len()));
+        let cluster = self.cluster_id(&restored, plan, made.reached.index);
+        let (storage, bump) =
+            (storage.clone(), (self.bump_revision > 0).then_some(Bump(self.bump_revision)));
+        let rehouse = move || exchange::rehouse(&storage, bump, &Restored { cluster, ..restored });
+        let settled = off_thread(rehouse).await.map_err(failed)?;
         settled.warnings().for_each(|warning| eprintln!("Warning: {warning}."));
-        Ok((storage, settled.revision))
+        Ok((cluster, settled.revision))
     }
 
     async fn write_snapshot(
         &self,
         plan: &Plan,
-        restored: &Restored,
+        restored: Restored,
         file: &Path,
     ) -> Result<Revision, Failure> {
         let unwritten = |error: io::Error| failed(format!("{}: {error}", file.display()));
@@ -166,11 +168,15 @@ impl Arguments {
             return Err(unwritten(io::ErrorKind::AlreadyExists.into()));
         }
         let beside = std::path::absolute(file).map_err(unwritten)?.with_file_name("");
-        let scratch = exchange::scratch_dir(&beside).map_err(unwritten)?;
-        let (storage, revision) = self.fill(plan, restored, scratch.path()).await?;
-        let part = tempfile::NamedTempFile::new_in(&beside).map_err(unwritten)?;
-        exchange::save_for_any(&storage.snapshot(), part.as_file(), part.as_file())
-            .map_err(failed)?;
+        let scratch = Scratch::new(Some(&beside))?;
+        let storage = scratch.storage()?;
+        let (_, revision) = self.fill(plan, restored, &storage).await?;
+        let part = tempfile::NamedTempFile::new_in(scratch.path()).map_err(unwritten)?;
+        let save = move || {
+            exchange::save_for_any(&storage.snapshot(), part.as_file(), part.as_file())
+                .map(|_| part)
+        };
+        let part = off_thread(save).await.map_err(failed)?;
         part.persist_noclobber(file).map_err(|error| unwritten(error.error))?;
         Ok(revision)
     }
@@ -178,11 +184,18 @@ impl Arguments {
 
 /// Fills a store, with a progress bar if that takes long.
 pub(super) async fn restore(plan: &Plan, storage: &Storage) -> Result<Restoration, Failure> {
-    let (mut progress, mut done) = (Progress::new("restoring"), 0);
-    let all = plan.checkpoint.bytes + plan.stretch.bytes();
-    let mut count = |bytes| {
-        done += bytes;
-        progress.at(done, all);
-    };
-    Restoration::of(plan, storage.clone(), &mut count).await.map_err(failed)
+    let (mut progress, all) = (Progress::new("restoring"), plan.bytes());
+    let made = Restoration::of(plan, storage.clone(), &mut |bytes| progress.add(bytes, all)).await;
+    drop(progress);
+    let made = made.map_err(failed)?;
+    made.skipped.iter().for_each(|why| eprintln!("Warning: {why}; an earlier checkpoint is used."));
+    let standby = connection::standby(&storage.snapshot()).map_err(failed)?;
+    if standby.stage() == Stage::Copying {
+        return Err(failed("the cluster was copying its source just then; choose another moment"));
+    }
+    if standby.copy.is_some() {
+        let storage = storage.clone();
+        off_thread(move || state_machine::discard_copy(&storage)).await.map_err(failed)?;
+    }
+    Ok(made)
 }

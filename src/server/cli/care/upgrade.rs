@@ -46,7 +46,7 @@ impl Arguments {
             }
             _ => of_status(status),
         })?;
-        let told = cluster.status().await?.unwrap_or_default();
+        let told = cluster.status(Default::default()).await?.unwrap_or_default();
         let found = Found { shown: shown.into_inner(), told, alarms: cluster.was.errors };
         let hindrances = found.hindrances();
         print(&found.report(&hindrances));

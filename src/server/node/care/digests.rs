@@ -20,7 +20,7 @@ use crate::{
     storage::off_thread,
 };
 use base::{
-    proto::care::{Differs, DigestAsked, KindSum, care_asked::Question},
+    proto::care::{Differs, DigestAsked, KindSum, Mark, care_asked::Question},
     types::{MemberId, Revision},
 };
 
@@ -28,6 +28,9 @@ use base::{
 const CATCH_UP: Duration = Duration::from_secs(1);
 const CHANGES_TIMEOUT: Duration = Duration::from_secs(5);
 const KEYS_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Time between two comparisons of all keys while the leader's are in doubt.
+const DOUBT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Revisions that a new leader compares again, since it can't know how far the last one has come.
 const OVERLAP: i64 = 10_000;
@@ -65,7 +68,16 @@ impl Care {
                 pause = settings.scrub_interval;
             }
         };
-        tokio::join!(changes, keys);
+        // A doubt ends only by a comparison of all keys, as after the other member was replaced.
+        let doubts = async {
+            let mut turns = while_leading(raft);
+            while let Some(()) = turns.after(DOUBT_INTERVAL).await {
+                if let Some((asked, _)) = self.doubt().and_then(|_| self.asked_now()) {
+                    self.compare(asked, KEYS_TIMEOUT).await;
+                }
+            }
+        };
+        tokio::join!(changes, keys, doubts);
     }
 
     /// About all keys as they are now; and the compaction floor.
@@ -76,7 +88,33 @@ impl Care {
         Some((DigestAsked { index: mark.index, revision: mark.revision, after: None }, floor))
     }
 
-    async fn compare(&self, asked: DigestAsked, patience: Duration) {
+    /// Compares all keys at a mark with the other members'. Returns whether another voter has the
+    /// same, or there is none to ask.
+    ///
+    /// # Errors
+    /// Why this member's data is in doubt.
+    pub(super) async fn confirm_data(&self, at: &Mark) -> Result<bool, String> {
+        let (members, own) = (self.members(), self.parts().raft.id());
+        let others: Vec<MemberId> =
+            members.ids().filter(|id| *id != own && members.is_voter_with_keys(*id)).collect();
+        let is_confirmed =
+            others.is_empty() || self.parts().settings.digest_interval.is_zero() || {
+                let asked = DigestAsked { index: at.index, revision: at.revision, after: None };
+                let digests = self.compare(asked, KEYS_TIMEOUT).await;
+                digests.contains_key(&own)
+                    && others.iter().any(|id| digests.get(id) == digests.get(&own))
+            };
+        self.doubt().map_or(Ok(is_confirmed), Err)
+    }
+
+    /// Why this member's data can't be relied on, as its backup's status says it.
+    pub(super) fn doubt(&self) -> Option<String> {
+        let what = self.0.damage.borrow().as_ref()?.what.clone();
+        Some(format!("the leader writes no checkpoint and deletes nothing, since {what}"))
+    }
+
+    /// Returns the digests of the members that have answered.
+    async fn compare(&self, asked: DigestAsked, patience: Duration) -> BTreeMap<MemberId, Digest> {
         let answers = self.ask_all(Question::Digest(asked), patience).await;
         let digests = answers.into_iter().filter_map(|(id, it)| Some((id, it.ok()?.digest)));
         let digests: BTreeMap<MemberId, Digest> = digests.collect();
@@ -90,6 +128,7 @@ impl Care {
                 debug!(%member, %error, "cannot tell a member that its data differs");
             }
         }
+        digests
     }
 
     /// This member's answer.

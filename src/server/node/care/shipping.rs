@@ -1,50 +1,47 @@
-//! The leader's backup: which line it adds to, how far that has come, and keeping the log for it.
+//! The leader's backup: the work of one leadership, and how far it has come.
 //!
 //! Nothing here is waited for by a write. Entries are read from the log after they have been
 //! applied. If the target is gone for so long that the log can't be kept, a new line begins.
 
 mod checkpoints;
+mod kept_log;
+mod lines;
 mod pieces;
+mod status;
 mod trials;
 
-use std::{convert::Infallible, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{Care, timeline::TICK};
+pub(super) use status::CHECK_TIMEOUT;
+
+use super::Care;
 use crate::{
     backup::{self, Line, Name, Target},
     cluster::Role,
-    node::Error,
-    storage::{free_bytes, off_thread},
+    storage::Snapshot,
 };
-use base::{
-    panics::contain,
-    proto::{
-        care::{BackupCheckpoint, BackupStatus, Mark},
-        mark::now_ms,
-    },
-    telemetry::METERS,
-    types::LogId,
-};
+use base::{panics::contain, proto::care::Mark, telemetry::METERS};
+
+/// Time between two pieces, while entries are applied.
+const TICK: Duration = Duration::from_millis(250);
 
 /// Pause before work that has failed begins again.
 const RETRY: Duration = Duration::from_millis(500);
 const RETRY_AFTER_PANIC: Duration = Duration::from_secs(10);
 
-/// Other members keep the entries of this time, in milliseconds, for the day when they lead.
-const KEPT_MS: i64 = 30_000;
-
-/// Bytes of log that are kept for the backup, and the part of the disk's free space, at most.
-const KEPT_BYTES_MAX: u64 = 512 << 20;
-const FREE_SHARE: u64 = 4;
-
 /// How far this leader has come.
 #[derive(Default)]
 pub(super) struct Progress {
     /// `None` while this member does not lead.
-    led_since_ms: Option<i64>,
+    led_since: Option<Instant>,
+    line: Option<Line>,
+    /// Objects of that line are gone, so another must begin.
+    loss: Option<backup::Error>,
+    /// Entries that are not shipped, with when each was first seen applied; the oldest first.
+    pending: VecDeque<(u64, Instant)>,
     /// The last entry that the line has, with the revision and time of its last mark.
     shipped: Option<Mark>,
     /// What the pieces that this leader has added cost a restore, in bytes.
@@ -71,6 +68,8 @@ struct Shipper<'a> {
     care: &'a Care,
     line: Line,
     term: u64,
+    /// When it began, and the [`backup::End::uptime_ms`] of the history then.
+    begun: (Instant, u64),
 }
 
 impl Care {
@@ -82,7 +81,7 @@ impl Care {
         let leading = async {
             let (mut leadership, own) = (parts.raft.leadership(), Some(parts.raft.id()));
             while let Ok(led) = leadership.wait_for(|now| now.leader == own).await.map(|now| *now) {
-                let begun = Progress { led_since_ms: Some(now_ms()), ..Progress::default() };
+                let begun = Progress { led_since: Some(Instant::now()), ..Progress::default() };
                 self.0.backup.send_replace(begun);
                 tokio::select! {
                     biased;
@@ -92,7 +91,7 @@ impl Care {
                 self.0.backup.send_replace(Progress::default());
             }
         };
-        tokio::join!(leading, self.keep_log());
+        tokio::join!(leading, self.keep_log(), self.keep_metering());
     }
 
     async fn ship(&self, target: &Target, term: u64) -> Infallible {
@@ -108,56 +107,30 @@ impl Care {
 
     async fn ship_line(&self, target: &Target, term: u64) -> Result<Infallible, backup::Error> {
         fail::fail_point!("backup-job");
-        // With its own first entry a leader has applied all that others may have shipped.
-        let mut now = self.0.timeline.beyond(0).await;
-        while now.term < term {
-            now = self.0.timeline.beyond(now.index).await;
-        }
-        let (line, end, checkpoint, trial) = match self.to_go_on_with(target).await? {
-            Some((line, end)) => {
-                let (checkpoint, trial) =
-                    (line.checkpoints().await?.pop(), line.last_trial().await?);
-                (line, end, checkpoint, trial)
-            }
-            None => {
-                let (parts, begun) = (self.parts(), Mark { unix_ms: now_ms(), ..now });
-                let line = Line::new(target, parts.identity.cluster, &begun, parts.incarnation);
-                (line, self.0.timeline.newest().unwrap_or(now), None, None)
-            }
-        };
+        let (line, backup::End { mark: end, uptime_ms, .. }) = self.open_line(target).await?;
+        let (checkpoint, trial) = (line.checkpoints().await?.pop(), line.last_trial().await?);
         let (to, is_new) = (target.url(), checkpoint.is_none());
         info!(to, line = line.name(), revision = end.revision, is_new, "shipping the backup");
         self.0.backup.send_modify(|it| {
-            (it.shipped, it.checkpoint, it.trial) = (Some(end), checkpoint, trial)
+            (it.shipped, it.checkpoint, it.trial) = (Some(end), checkpoint, trial);
+            (it.line, it.loss) = (Some(line.clone()), None);
         });
         self.note(Of::Pieces, Ok(()));
-        let shipper = Shipper { care: self, line, term };
+        let shipper = Shipper { care: self, line, term, begun: (Instant::now(), uptime_ms) };
         tokio::select! {
             biased;
+            loss = shipper.until(|now| now.loss.clone()) => Err(loss),
             ended = shipper.ship_pieces(end) => ended,
             never = shipper.keep_checkpoints() => match never {},
             never = shipper.keep_trying() => match never {},
         }
     }
 
-    /// The newest line of this very cluster with its end, if this member's log goes on from there.
-    async fn to_go_on_with(&self, target: &Target) -> Result<Option<(Line, Mark)>, backup::Error> {
-        let (members, parts) = (self.members(), self.parts());
-        let mut known =
-            members.rows.iter().chain(&members.removed).filter_map(|row| row.incarnation);
-        let Some(line) = Line::all(target, parts.identity.cluster).await?.pop() else {
-            return Ok(None);
-        };
-        if line.incarnation != parts.incarnation && !known.any(|it| it == line.incarnation) {
-            return Ok(None);
-        }
-        let end = match line.end().await {
-            Err(error @ backup::Error::Unreachable(_)) => return Err(error),
-            end => end.inspect_err(|error| warn!(%error, "the backup begins anew")).ok().flatten(),
-        };
-        let log = parts.raft.log();
-        let end = off_thread(move || end.filter(|end| log.continues(end.id()))).await;
-        Ok(end.map(|end| (line, end)))
+    /// The current state, with the current time.
+    fn marked_snapshot(&self) -> Result<(Snapshot, Mark), backup::Error> {
+        let snapshot = self.parts().storage.snapshot();
+        let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
+        Ok((snapshot, mark.stamped(Some(&self.parts().raft.clock().now()))))
     }
 
     /// Logs a trouble if it is new, and its end.
@@ -174,76 +147,15 @@ impl Care {
             false
         });
     }
-
-    /// Keeps the entries that the backup may still need, and shows how far it is.
-    async fn keep_log(&self) {
-        let (parts, mut kept) = (self.parts(), LogId { term: 0, node: 0, index: 0 });
-        while !parts.raft.is_stopped() {
-            let wanted = match &*self.0.backup.borrow() {
-                Progress { led_since_ms: Some(_), shipped, .. } => *shipped,
-                Progress { .. } => self.0.timeline.at(now_ms() - KEPT_MS),
-            };
-            kept = wanted.map_or(kept, |mark| mark.id());
-            let free = parts.places.last().and_then(|dir| free_bytes(dir).ok());
-            let room = KEPT_BYTES_MAX.min(free.unwrap_or(u64::MAX) / FREE_SHARE);
-            parts.raft.keep_log_after(
-                Some(kept).filter(|it| parts.raft.log().bytes_after(it.index) <= room),
-            );
-            let (status, meters) = (self.backup_status().unwrap_or_default(), &METERS.care);
-            meters.behind.set(Duration::from_millis(status.behind_ms).as_secs_f64());
-            meters.tried.set(status.trial.map_or(0, |mark| mark.unix_ms / 1000));
-            meters.trial_failed.set((!status.trial_trouble.is_empty()).into());
-            meters.unfit.set(i64::try_from(status.unfit.len()).unwrap_or(i64::MAX));
-            sleep(TICK).await;
-        }
-    }
-
-    /// `None` unless this member ships a backup.
-    pub(super) fn backup_status(&self) -> Option<BackupStatus> {
-        let progress = self.0.backup.borrow();
-        let led_since_ms = progress.led_since_ms?;
-        let checkpoint = progress.checkpoint.map(|name| name.mark());
-        let shipped =
-            checkpoint.map(|it| progress.shipped.filter(|log| log.index > it.index).unwrap_or(it));
-        let lacking_since = match shipped {
-            Some(shipped) => self.0.timeline.after(shipped.index).map(|mark| mark.unix_ms),
-            None => Some(led_since_ms),
-        };
-        Some(BackupStatus {
-            shipped,
-            behind_ms: lacking_since.map_or(0, |since| (now_ms() - since).max(0).cast_unsigned()),
-            trouble: progress
-                .troubles
-                .iter()
-                .find(|it| !it.is_empty())
-                .cloned()
-                .unwrap_or_default(),
-            checkpoint,
-            checkpoint_bytes: progress.checkpoint.map_or(0, |name| name.bytes),
-            trial: progress.trial.map(|name| name.mark()),
-            trial_trouble: progress.trial_trouble.clone(),
-            unfit: progress.unfit.clone(),
-        })
-    }
-
-    /// Reads a checkpoint that the leader has written.
-    pub(super) async fn read_backup(&self, name: &str) -> Result<(), Error> {
-        let why = match &self.parts().options.backup {
-            None => "it has no --backup-to".to_owned(),
-            Some(target) => match target.get::<BackupCheckpoint>(name).await {
-                Ok(_) => return Ok(()),
-                Err(backup::Error::Missing(_)) => {
-                    format!("its {} is not the leader's; all members must share it", target.url())
-                }
-                Err(backup::Error::OtherKey(_)) => "it has another key".to_owned(),
-                Err(error) => error.to_string(),
-            },
-        };
-        Err(Error::Refused(why))
-    }
 }
 
 impl Shipper<'_> {
+    /// See [`backup::End::uptime_ms`].
+    fn uptime_ms(&self) -> u64 {
+        let (at, before) = self.begun;
+        before.saturating_add(at.elapsed().as_millis().try_into().unwrap_or(u64::MAX))
+    }
+
     /// Repeats something until it has worked.
     async fn until_done<T, F>(&self, of: Of, attempt: impl Fn() -> F) -> T
     where

@@ -96,6 +96,7 @@ pub(crate) async fn introduce(
                     client_urls: client_urls.clone(),
                     incarnation,
                     labels: Some(labels.clone()),
+                    history: None,
                 })
             }
             // Nothing to say, or the list does not have this member yet: its next change will tell.

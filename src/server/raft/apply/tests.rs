@@ -51,7 +51,7 @@ fn put() -> Operation {
 fn recover() -> Operation {
     let member = Some(Member { id: 1, ..Member::default() });
     let recovery = Some(Recovery { cluster_id: 9, revision: 1000 });
-    Operation::ForceNewCluster(ForceNewCluster { member, cluster_id: 9, recovery })
+    Operation::ForceNewCluster(ForceNewCluster { member, cluster_id: 9, recovery, history_id: 7 })
 }
 
 #[test]

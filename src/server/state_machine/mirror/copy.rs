@@ -15,10 +15,11 @@ use crate::{
         transfer::{self, Stored},
     },
     state_machine::{Failure, Rejection, Reply, apply::Effects, command::State},
+    storage::{Batch, Storage},
 };
 use base::{
     proto::{
-        connect::{CopiedRow, CopyEnd, CopyPart, Stage},
+        connect::{CopiedRow, CopyEnd, CopyPart, Stage, Standby},
         mvccpb::KeyValue,
     },
     types::{LeaseId, Revision, SubRevision},
@@ -82,8 +83,30 @@ pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, Failur
 
 /// The copy is gone once no row of it is left. Keys are attached as they are at the head again.
 pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, Failure> {
-    let State { batch, head, standby, .. } = state;
-    let Some(copy) = &mut standby.copy else { return Ok(Effects::done()) };
+    discard_rows(rows, state.batch, *state.head, state.standby)?;
+    Ok(Effects::done())
+}
+
+/// Removes an unfinished copy from a store that no member uses.
+pub fn discard_copy(storage: &Storage) -> Result<(), mvcc::Error> {
+    const ROWS: u32 = 5000;
+    let mut standby = connection::standby(&storage.snapshot())?;
+    while standby.copy.is_some() {
+        let snapshot = storage.snapshot();
+        let mut batch = snapshot.batch();
+        discard_rows(ROWS, &mut batch, Head::read(&snapshot)?, &mut standby)?;
+        batch.write()?;
+    }
+    Ok(())
+}
+
+fn discard_rows(
+    rows: u32,
+    batch: &mut Batch<'_>,
+    head: Head,
+    standby: &mut Standby,
+) -> Result<(), mvcc::Error> {
+    let Some(copy) = &mut standby.copy else { return Ok(()) };
     let from =
         head.revision.next().max(Revision::from_wire(copy.discarded).unwrap_or(head.revision));
     let removed = transfer::remove_from(batch, from, rows as usize)?;
@@ -100,5 +123,5 @@ pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, Failur
         standby.copy = None;
     }
     connection::put_standby(batch, standby);
-    Ok(Effects::done())
+    Ok(())
 }

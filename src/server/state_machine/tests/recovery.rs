@@ -15,7 +15,7 @@ use base::{
 fn recover(cluster_id: u64, revision: i64) -> Operation {
     let member = Some(Member { id: 2, ..Member::default() });
     let recovery = Some(Recovery { cluster_id, revision });
-    Operation::ForceNewCluster(ForceNewCluster { member, cluster_id, recovery })
+    Operation::ForceNewCluster(ForceNewCluster { member, cluster_id, recovery, history_id: 7 })
 }
 
 #[test]

@@ -25,7 +25,14 @@ fn bootstrap(ids: std::ops::RangeInclusive<u64>) -> Operation {
 
 fn publish(id: u64, labels: Option<Labels>) -> Operation {
     let (name, client_urls) = (format!("m{id}"), Vec::new());
-    Operation::MemberPublish(MemberPublish { id, name, client_urls, incarnation: id, labels })
+    Operation::MemberPublish(MemberPublish {
+        id,
+        name,
+        client_urls,
+        incarnation: id,
+        labels,
+        history: None,
+    })
 }
 
 #[test]

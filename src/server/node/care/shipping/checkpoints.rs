@@ -7,8 +7,8 @@ use tracing::info;
 
 use super::{Of, Shipper, pieces::cost};
 use crate::{
-    backup::{self, Error, Name},
-    storage::{self, Snapshot, giving_way, spawn_off_thread},
+    backup::{Error, Name},
+    storage::{self, Scope, Snapshot, giving_way, spawn_off_thread},
 };
 use base::proto::care::{BackupCheckpoint, BackupPart, Mark};
 
@@ -43,8 +43,9 @@ impl Shipper<'_> {
     }
 
     async fn checkpoint(&self) -> Result<Name, Error> {
-        let snapshot = self.care.parts().storage.snapshot();
-        let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
+        let (snapshot, mark) = self.care.marked_snapshot()?;
+        // The log has checksums and goes on being shipped; a state may be wrong without a sign.
+        self.care.confirm_data(&mark).await.map_err(Error::Lacks)?;
         let (from, membership) = snapshot.position()?.membership.unzip();
         let of = Name::at(&mark, self.term);
         let (parts, bytes) = match self.put_parts(&of, snapshot).await {
@@ -60,6 +61,7 @@ impl Shipper<'_> {
             parts,
             membership: membership.unwrap_or_default(),
             membership_from: from.map(Mark::of),
+            uptime_ms: self.uptime_ms(),
         };
         let name = || of.with((of.first, of.last), bytes);
         let put = || async {
@@ -73,7 +75,7 @@ impl Shipper<'_> {
     async fn put_parts(&self, of: &Name, snapshot: Snapshot) -> Result<(Vec<String>, u64), Error> {
         let (sender, mut read) = mpsc::channel(1);
         spawn_off_thread(async move {
-            let mut export = snapshot.export();
+            let mut export = snapshot.export_of(Scope::Backup);
             loop {
                 let part: Result<Vec<_>, storage::Error> =
                     giving_way(|| export.by_ref().take(PART_CHUNKS).collect());

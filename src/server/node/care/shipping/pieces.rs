@@ -1,16 +1,20 @@
-//! Shipping the log: a piece for each mark, or for several if the target is behind.
+//! Shipping the log: a piece for each tick, or for several if the target is behind.
 
 use std::convert::Infallible;
 
-use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use prost::Message;
+use tokio::time::{Instant, sleep_until};
 
-use super::{Of, Shipper};
+use super::{Of, Shipper, TICK};
 use crate::{
-    backup::{Error, Name, PIECES_UNDER_WAY},
+    backup::{Error, Name, PIECES_UNDER_WAY, advance, for_backup},
     storage::off_thread,
 };
-use base::proto::care::{BackupEntry, BackupPiece, Mark};
+use base::{
+    log::Meter,
+    proto::care::{BackupEntry, BackupPiece, Mark},
+};
 
 /// Bytes of commands in a piece, at most.
 const PIECE_BYTES: usize = 4 << 20;
@@ -26,19 +30,35 @@ pub(super) fn cost(bytes: u64) -> u64 {
     bytes.max(PIECE_COST_MIN)
 }
 
+/// How far a folder has been filled.
+#[derive(Clone, Copy)]
+struct Cursor {
+    end: Mark,
+    pieces: usize,
+    /// What had been applied at the last tick, and when the next one is due.
+    applied: Mark,
+    due: Instant,
+}
+
+/// Consecutive entries that were read from the log.
+struct Batch {
+    entries: Vec<BackupEntry>,
+    end: Mark,
+    /// It is the one entry at which the time goes back, or has become or ceased to be confirmed.
+    is_clock_change: bool,
+}
+
 impl Shipper<'_> {
     /// Ships all entries after `end`, and fails only if the log no longer has them.
     pub(super) async fn ship_pieces(&self, mut end: Mark) -> Result<Infallible, Error> {
         loop {
             let folder = Name::at(&end, self.term);
-            let cut = stream::try_unfold(end, |after| {
-                self.cut(after).map_ok(|(piece, name, end)| Some(((piece, name, end), end))).boxed()
-            });
+            let start = Cursor { end, pieces: 0, applied: end, due: Instant::now() };
+            let cut = stream::try_unfold(start, |cursor| self.cut(cursor).boxed());
             let put = |(piece, name, end): (BackupPiece, Name, Mark)| {
                 self.put(folder, name, piece).map(move |()| Ok((end, cost(name.bytes)))).boxed()
             };
-            let mut shipped =
-                cut.take(PIECES_IN_FOLDER).map_ok(put).try_buffered(PIECES_UNDER_WAY).boxed();
+            let mut shipped = cut.map_ok(put).try_buffered(PIECES_UNDER_WAY).boxed();
             while let Some((last, cost)) = shipped.try_next().await? {
                 end = last;
                 self.care
@@ -58,34 +78,65 @@ impl Shipper<'_> {
         self.until_done(Of::Pieces, attempt).await;
     }
 
-    /// Waits for entries after this one. Returns a piece, its name, and where it ends.
-    async fn cut(&self, after: Mark) -> Result<(BackupPiece, Name, Mark), Error> {
-        let (timeline, log) = (&self.care.0.timeline, self.care.parts().raft.log());
-        let wanted = after.index + 1..timeline.beyond(after.index).await.index + 1;
-        let entries = off_thread(move || log.entries(wanted, PIECE_BYTES)).await;
-        let entries = entries.map_err(|error| Error::Lacks(format!("the log: {error}")))?;
-        let ends = entries.first().zip(entries.last());
-        let Some((_, last)) = ends.filter(|(first, _)| first.id.index == after.index + 1) else {
-            let revision = after.revision;
-            return Err(Error::Lacks(format!(
-                "the log after revision {revision} could not be kept"
-            )));
+    /// Waits for more entries. Returns a piece, its name and where it ends, unless the folder is
+    /// complete. A change of the clock gets its own folder, by which readers find it.
+    async fn cut(
+        &self,
+        mut cursor: Cursor,
+    ) -> Result<Option<((BackupPiece, Name, Mark), Cursor)>, Error> {
+        let (raft, after) = (&self.care.parts().raft, cursor.end);
+        if cursor.pieces == PIECES_IN_FOLDER {
+            return Ok(None);
+        }
+        if after.index >= cursor.applied.index {
+            sleep_until(cursor.due).await;
+            let applied = raft.applied().wait(after.index + 1).await;
+            applied.map_err(|_| Error::Unreachable("the member is stopping".to_owned()))?;
+            (cursor.applied, cursor.due) = (self.care.marked_snapshot()?.1, Instant::now() + TICK);
+        }
+        let (log, applied) = (raft.log(), cursor.applied);
+        let Batch { entries, mut end, is_clock_change } =
+            off_thread(move || read(&log, after, applied.index)).await?;
+        cursor.pieces = match (is_clock_change, cursor.pieces) {
+            (false, count) => count + 1,
+            (true, 0) => PIECES_IN_FOLDER,
+            (true, _) => return Ok(None),
         };
-        let mut marks = timeline.between(after.index, last.id.index);
-        // The last leader's clock may have been ahead.
-        marks.iter_mut().for_each(|mark| mark.unix_ms = mark.unix_ms.max(after.unix_ms));
-        let known = marks.last().copied().unwrap_or(after);
-        let end = Mark { revision: known.revision, unix_ms: known.unix_ms, ..Mark::of(last.id) };
-        // A mark that is only carried on says nothing of the entry that it now stands at.
-        let name = Name::at(marks.last().unwrap_or(&Mark { index: 0, ..after }), self.term);
-        let entries = entries.into_iter().map(|entry| BackupEntry {
-            term: entry.id.term,
-            node: entry.id.node,
-            kind: entry.kind as u32,
-            payload: entry.payload,
-        });
-        let piece = BackupPiece { after: Some(after), entries: entries.collect(), marks };
+        let known = match end.index == applied.index {
+            true => Some(applied),
+            false => raft.applied().timeline().up_to(end.index).filter(|it| it.index > after.index),
+        };
+        end.revision = known.unwrap_or(after).revision;
+        let piece = BackupPiece {
+            after: Some(after),
+            entries,
+            marks: Vec::from_iter(known.map(|mark| Mark { unix_ms: end.unix_ms, ..mark })),
+            durable_index: Some(self.care.0.backup.borrow().shipped.map_or(0, |it| it.index)),
+            uptime_ms: self.uptime_ms(),
+        };
+        let name = Name::at(&Mark { index: known.map_or(0, |it| it.index), ..end }, self.term);
         let name = name.with((after.index + 1, end.index), piece.encoded_len() as u64);
-        Ok((piece, name, end))
+        Ok(Some(((piece, name, end), Cursor { end, ..cursor })))
     }
+}
+
+/// One entry after a mark at least, and none beyond `last`.
+fn read(log: &Meter, after: Mark, last: u64) -> Result<Batch, Error> {
+    let entries = log.entries(after.index + 1..last + 1, PIECE_BYTES);
+    let entries = entries.map_err(|error| Error::Lacks(format!("the log: {error}")))?;
+    if entries.first().is_none_or(|first| first.id.index != after.index + 1) {
+        let revision = after.revision;
+        return Err(Error::Lacks(format!("the log after revision {revision} could not be kept")));
+    }
+    let mut batch = Batch { entries: Vec::new(), end: after, is_clock_change: false };
+    for entry in &entries {
+        let next = advance(batch.end, entry);
+        let changes = next.unix_ms < batch.end.unix_ms || next.is_timed() != batch.end.is_timed();
+        if batch.is_clock_change || changes && !batch.entries.is_empty() {
+            break;
+        }
+        batch.entries.push(for_backup(entry));
+        (batch.end, batch.is_clock_change) = (next, changes);
+    }
+    Ok(batch)
 }

@@ -4,13 +4,12 @@
 use std::{convert::Infallible, fs, time::Duration};
 
 use tokio::time::{Instant, sleep};
-use tracing::{error, info, warn};
+use tracing::{error, info};
 
 use super::{Of, Shipper};
 use crate::{
-    backup::{self, Error, Goal, Name, Plan, Restoration},
+    backup::{Error, Goal, Name, Plan, Restoration, Retention},
     cluster::Role,
-    mvcc,
     node::care::Unanswered,
     storage::{Place, Snapshot, Storage, free_bytes, off_thread},
 };
@@ -25,7 +24,7 @@ const SOON: Duration = Duration::from_secs(600);
 /// Free bytes that a trial leaves on the disk, by what it reads.
 const ROOM_BYTES: u64 = 1 << 30;
 
-const DAY_MS: i64 = 86_400_000;
+const DAY_MS: u64 = 86_400_000;
 
 impl Shipper<'_> {
     pub(super) async fn keep_trying(&self) -> Infallible {
@@ -38,7 +37,8 @@ impl Shipper<'_> {
                 Some(trial) => (trial.unix_ms, interval),
                 None => (self.line.begun_ms, interval.min(SOON)),
             };
-            let is_due = i128::from(now_ms() - since_ms) >= pause.as_millis().cast_signed();
+            // A clock that was ahead must not put it off.
+            let is_due = u128::from(now_ms().abs_diff(since_ms)) >= pause.as_millis();
             if is_due && failed.is_none_or(|at| at.elapsed() >= interval.min(SOON)) {
                 failed = (!self.try_and_prune().await).then(Instant::now);
             }
@@ -46,28 +46,23 @@ impl Shipper<'_> {
         }
     }
 
-    /// Has every member that may lead read the last checkpoint.
+    /// Checks the objects, and has every member that may lead read the last checkpoint.
     async fn look(&self, checkpoint: &Name) {
-        let (care, mut unfit, mut is_lost) = (self.care, Vec::new(), false);
+        let (care, mut unfit) = (self.care, Vec::new());
+        if care.check_objects().await.is_err() {
+            return;
+        }
         let members = care.members();
         for (id, answer) in
             care.ask_all(Question::Read(self.line.checkpoint_path(checkpoint)), LOOK).await
         {
             match answer {
                 Ok(_) | Err(Unanswered::Silent) => {}
-                Err(_) if id == care.parts().raft.id() => {
-                    is_lost = self.line.checkpoint(checkpoint).await.is_err_and(|it| it.is_loss());
-                }
-                Err(_) if members.role(id) != Role::Voter => {}
+                Err(_) if id == care.parts().raft.id() || members.role(id) != Role::Voter => {}
                 Err(why) => unfit.push(format!("{} cannot go on with it: {why}", care.name_of(id))),
             }
         }
         care.0.backup.send_modify(|progress| {
-            if is_lost {
-                warn!("the last checkpoint of the backup is gone or damaged");
-                progress.wants_checkpoint = true;
-                return;
-            }
             for why in unfit.iter().filter(|why| !progress.unfit.contains(why)) {
                 error!(why, "the backup depends on who leads");
             }
@@ -93,12 +88,18 @@ impl Shipper<'_> {
         };
         info!(revision = trial.revision, "a trial restore of the backup has the same hash");
         progress.send_modify(|it| (it.trial, it.trial_trouble) = (Some(trial), String::new()));
-        let days =
-            i64::try_from(self.care.parts().settings.backup_retention_days).unwrap_or(i64::MAX);
-        let since_ms = now_ms().saturating_sub(days.saturating_mul(DAY_MS));
+        let kept_ms = self.care.parts().settings.backup_retention_days.saturating_mul(DAY_MS);
         let tidied = async {
             self.line.put_trial(&trial).await?;
-            self.line.prune(since_ms, checkpoint.index).await
+            let (_, now) = self.care.marked_snapshot()?;
+            let is_confirmed = self.care.confirm_data(&now).await.map_err(Error::Lacks)?;
+            match self.uptime_ms().checked_sub(kept_ms).filter(|_| is_confirmed) {
+                Some(since_uptime_ms) => {
+                    let since_ms = now.unix_ms.saturating_sub_unsigned(kept_ms);
+                    self.line.prune(Retention { since_ms, since_uptime_ms }, checkpoint.index).await
+                }
+                None => Ok(()),
+            }
         };
         self.care.note(Of::Checkpoints, tidied.await.as_ref().map(drop));
         true
@@ -106,23 +107,21 @@ impl Shipper<'_> {
 
     /// Restores what this member has now. Returns a name for that, and the checkpoint that it took.
     async fn trial(&self) -> Result<(Name, Name), Error> {
-        let snapshot = self.care.parts().storage.snapshot();
-        let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
+        let (snapshot, mark) = self.care.marked_snapshot()?;
         let expected = hash(snapshot).await?;
         self.until(|now| now.shipped.filter(|it| it.index >= mark.index)).await;
         let plan = Plan::within(&self.line, Goal::Index(mark.index), u64::MAX).await?;
         let plan = plan.ok_or_else(|| Error::Lacks("it has no checkpoint".to_owned()))?;
-        let dir = self.room(plan.checkpoint.bytes + plan.stretch.bytes())?;
+        let dir = self.room(plan.bytes())?;
         let path = dir.path().to_owned();
         let storage = off_thread(move || Storage::open(Place::Directory(&path))).await?;
-        let restored = Restoration::empty(storage);
         let found = async {
-            restored.import(&plan, &mut |_| ()).await?;
+            let mut restored = Restoration::import(&plan, storage.clone(), &mut |_| ()).await?;
             restored.replay(&plan.stretch, &mut |_| (), &mut |_, _| ()).await?;
             hash(restored.storage().snapshot()).await
         };
         let found = found.await;
-        off_thread(move || drop((restored, dir))).await;
+        off_thread(move || drop((storage, dir))).await;
         match found? == expected {
             true => Ok((Name::at(&mark, self.term), plan.checkpoint)),
             false => Err(Error::Lacks(format!(
@@ -149,7 +148,7 @@ impl Shipper<'_> {
     }
 }
 
-async fn hash(snapshot: Snapshot) -> Result<mvcc::HashKv, Error> {
-    let hash = off_thread(move || mvcc::View::new(snapshot)?.hash_kv(0)).await;
+async fn hash(snapshot: Snapshot) -> Result<u64, Error> {
+    let hash = off_thread(move || crate::exchange::state_digest(&snapshot)).await;
     hash.map_err(|error| Error::Lacks(error.to_string()))
 }

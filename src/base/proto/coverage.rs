@@ -1,0 +1,166 @@
+//! Which state a time means. Members and the readers of a backup decide by these same rules.
+
+use super::{
+    care::{Coverage, Mark},
+    mark::time,
+};
+
+/// Milliseconds by which clocks may differ and still count as the same.
+const TOLERANCE_MS: i64 = 1000;
+
+impl Coverage {
+    /// `marks` are in the order of the log, and each state lasted until the next mark. Where
+    /// entries are left out, a [`Mark::untimed`] stands for them.
+    pub fn of(marks: &[Mark], unix_ms: i64) -> Coverage {
+        let (mut certain, mut bridged) = (Vec::new(), Vec::new());
+        for (at, mark) in marks.iter().enumerate().filter(|(_, mark)| mark.unix_ms <= unix_ms) {
+            let (earlier, later) = marks.split_at(at + 1);
+            let next = later.first();
+            let is_replaced = next.is_some_and(|it| it.is_timed() && it.unix_ms == unix_ms);
+            match next.filter(|next| next.unix_ms > unix_ms) {
+                _ if mark.is_timed() && mark.unix_ms == unix_ms && !is_replaced => {
+                    certain.push(*mark)
+                }
+                Some(next) if mark.has_clock_of(next) && next.is_timed() => certain.push(*mark),
+                Some(_) if is_bridged(earlier, later) => bridged.push(*mark),
+                Some(_) | None => {}
+            }
+        }
+        let timed = || marks.iter().copied().filter(Mark::is_timed);
+        Coverage {
+            unix_ms,
+            states: if certain.is_empty() { bridged } else { certain },
+            before: timed().filter(|it| it.unix_ms < unix_ms).max_by_key(|it| it.unix_ms),
+            after: timed().filter(|it| it.unix_ms > unix_ms).min_by_key(|it| it.unix_ms),
+            first_index: marks.first().map_or(u64::MAX, |mark| mark.index),
+        }
+    }
+
+    /// Adds what another part of the same log says of the time.
+    pub fn merge(&mut self, other: Coverage) {
+        self.states.extend(other.states);
+        self.states.sort_by_key(|mark| mark.index);
+        self.states.dedup_by_key(|mark| mark.index);
+        self.before = self.before.into_iter().chain(other.before).max_by_key(|it| it.unix_ms);
+        self.after = self.after.into_iter().chain(other.after).min_by_key(|it| it.unix_ms);
+    }
+
+    /// The state at the time; with `allow_earlier`, the nearest one before it if that is not known.
+    ///
+    /// # Errors
+    /// Says that `record`, such as "the backup", lacks it, and what it has instead.
+    pub fn state(&self, allow_earlier: bool, record: &str) -> Result<Mark, String> {
+        let asked = time(self.unix_ms);
+        match (self.states.as_slice(), self.before) {
+            ([only], _) => Ok(*only),
+            ([], Some(before)) if allow_earlier => Ok(before),
+            ([], before) => {
+                let nearest = match [before, self.after].map(|it| it.map(|it| time(it.unix_ms))) {
+                    [Some(before), Some(after)] => format!(
+                        "; the nearest covered times are {before}, which --allow-earlier takes, and {after}"
+                    ),
+                    [Some(last), None] => {
+                        format!("; the last covered time is {last}, which --allow-earlier takes")
+                    }
+                    [None, Some(first)] => format!("; the first covered time is {first}"),
+                    [None, None] => String::new(),
+                };
+                Err(format!("{asked} is not covered by {record}{nearest}"))
+            }
+            (several, _) => {
+                let revisions: Vec<_> = several.iter().map(|it| it.revision.to_string()).collect();
+                Err(format!(
+                    "a clock was set back, so {asked} occurs several times, near revisions {}; \
+                     choose a revision",
+                    revisions.join(" and ")
+                ))
+            }
+        }
+    }
+}
+
+/// Whether the time between the last of `earlier` and the first of `later` is covered, although no
+/// single clock vouches for it.
+fn is_bridged(earlier: &[Mark], later: &[Mark]) -> bool {
+    let (Some(last), Some(next)) = (earlier.last(), later.first()) else { return false };
+    let is_ahead = |one: &Mark, of: &Mark| one.unix_ms.saturating_sub(of.unix_ms) > TOLERANCE_MS;
+    let is_continuous = match (last.clock, next.clock) {
+        // Another leader, or a restart. Within one process the clock has stepped.
+        (one, Some(other)) => one.is_none_or(|one| one.process != other.process),
+        (_, None) if !is_ahead(next, last) => true,
+        // Earlier releases made marks only while entries were applied and the leader ran, and
+        // repeated a time that had been too late.
+        (None, None) => {
+            let is_frozen =
+                later.iter().any(|it| it.index > next.index && it.unix_ms == next.unix_ms);
+            !is_frozen && (last.term == next.term || last.revision == next.revision)
+        }
+        (Some(_), None) => false,
+    };
+    last.is_timed()
+        && next.is_timed()
+        && is_continuous
+        && !earlier.iter().any(|it| is_ahead(it, last))
+        && !later.iter().any(|it| is_ahead(next, it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::care::Clock;
+
+    /// A word for each entry: its process as a letter, its second, a `'` for each step, and `?` if
+    /// the clock is not confirmed. A capital is the term of an earlier release's mark.
+    fn coverage(log: &str, second: i64) -> Coverage {
+        let mark = |(word, index): (&str, u64)| {
+            let (letter, steps) = (word.as_bytes()[0], word.matches('\'').count() as u32);
+            let is_confirmed = !word.contains('?');
+            let clock = Clock { process: letter.into(), steps, is_confirmed, term: 0 };
+            Mark {
+                term: letter.into(),
+                node: 1,
+                index,
+                revision: index.cast_signed(),
+                unix_ms: word[1..].trim_end_matches(['\'', '?']).parse::<i64>().unwrap() * 1000,
+                clock: letter.is_ascii_lowercase().then_some(clock),
+            }
+        };
+        Coverage::of(&log.split(' ').zip(1..).map(mark).collect::<Vec<_>>(), second * 1000)
+    }
+
+    #[test]
+    fn a_time_is_covered_only_between_entries_whose_clocks_can_be_compared() {
+        for (log, second, expected) in [
+            ("a10 a20 a20 a30", 9, &[][..]),
+            ("a10 a20 a20 a30", 19, &[1]),
+            ("a10 a20 a20 a30", 20, &[3]),
+            ("a10 a20 a20 a30", 30, &[4]),
+            ("a10 a20 a20 a30", 31, &[]),
+            ("a10? a20", 15, &[1]),
+            ("a10 b20", 15, &[1]),
+            ("a10 b20? b30?", 15, &[]),
+            ("a10 b20? b30?", 25, &[]),
+            ("a10 a900' a20'' a30''", 15, &[]),
+            ("a10 a900' a20'' a30''", 25, &[3]),
+            ("a10 b900 b20' b30'", 15, &[]),
+            ("a10 b900 b20' b30'", 25, &[3]),
+            ("a10 a30 a20' a40'", 25, &[1, 3]),
+            ("A10 A20 B30", 15, &[1]),
+            ("A10 A20 B30", 25, &[]),
+            ("A10 A900 A900", 15, &[]),
+            ("A10 a20", 15, &[1]),
+        ] {
+            let found: Vec<u64> = coverage(log, second).states.iter().map(|it| it.index).collect();
+            assert_eq!(found, expected, "second {second} of {log}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_the_nearest_covered_times() {
+        let gap = coverage("a10 b20? b30? c40", 25);
+        let refusal = gap.state(false, "it").unwrap_err();
+        assert!(refusal.contains("00:00:10.000Z, which") && refusal.ends_with("00:00:40.000Z"));
+        assert_eq!(gap.state(true, "it").unwrap().index, 1);
+        assert!(coverage("a10 a30 a20' a40'", 25).state(true, "it").is_err());
+    }
+}

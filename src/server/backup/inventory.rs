@@ -1,0 +1,74 @@
+//! Whether the objects of a line are there, by listing them. Only a restore shows that they are
+//! intact.
+
+use super::{
+    Error, Line, Name,
+    line::{PARTS, reach},
+};
+
+/// Consecutive states for which no object is missing.
+pub struct Span {
+    /// In order; never empty.
+    pub checkpoints: Vec<Name>,
+    pub newest: Name,
+}
+
+impl Line {
+    /// What can be restored, in order, and a sentence for each part that can't. Needs no key.
+    pub async fn spans(&self) -> Result<(Vec<Span>, Vec<String>), Error> {
+        let (checkpoints, parts) = (self.checkpoints().await?, self.names(PARTS).await?);
+        let (mut spans, mut missing) = (Vec::<Span>::new(), Vec::new());
+        let pieces =
+            self.pieces_from(checkpoints.first().map_or(0, |it| it.last), |_| true).await?;
+        for checkpoint in checkpoints {
+            let bytes = match parts.iter().find(|of| of.mark() == checkpoint.mark()) {
+                Some(of) => self.target.size(&self.path(PARTS, of)).await?,
+                None => 0,
+            };
+            if bytes < checkpoint.bytes.max(1) {
+                missing.push(format!("parts of the checkpoint at {}", checkpoint.mark()));
+            } else if let Some(span) =
+                spans.last_mut().filter(|it| it.newest.last >= checkpoint.last)
+            {
+                span.checkpoints.push(checkpoint);
+            } else {
+                let mut newest =
+                    reach(checkpoint.last, &pieces).map_or(checkpoint, |(name, _)| *name);
+                newest.revision = newest.revision.max(checkpoint.revision);
+                if pieces.last().is_some_and(|(name, _)| name.last > newest.last) {
+                    missing.push(format!("the log has a gap after {}", newest.mark()));
+                }
+                spans.push(Span { checkpoints: vec![checkpoint], newest });
+            }
+        }
+        Ok((spans, missing))
+    }
+
+    /// Checks that the parts of one checkpoint are there.
+    pub(super) async fn check_parts(&self, paths: &[String]) -> Result<(), Error> {
+        let Some((folder, _)) = paths.first().and_then(|it| it.rsplit_once('/')) else {
+            return Ok(());
+        };
+        let listed = self.target.list(folder).await?;
+        let missing = paths.iter().find(|path| !listed.iter().any(|name| path.ends_with(name)));
+        missing.map_or(Ok(()), |path| Err(Error::Missing(path.clone())))
+    }
+
+    /// Checks that a checkpoint, its parts and the log up to an entry are there.
+    ///
+    /// # Errors
+    /// One for which [`Error::is_loss`] holds if they are not.
+    pub async fn check(&self, checkpoint: &Name, last: u64) -> Result<(), Error> {
+        self.check_parts(&self.checkpoint(checkpoint).await?.parts).await?;
+        let pieces = self.pieces_from(checkpoint.last, |_| true).await?;
+        let reached = reach(checkpoint.last, &pieces).map_or(checkpoint, |(name, _)| name);
+        if reached.last < last {
+            return Err(Error::Missing(format!("the log after revision {}", reached.revision)));
+        }
+        // A lifecycle rule deletes this oldest object first.
+        match (self.history, self.recorded_history().await?) {
+            (Some(history), None) => self.put_history(history).await,
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The revisions and stamps of the entries that this process has applied.
+
+use std::{
+    collections::VecDeque,
+    sync::{Mutex, MutexGuard},
+};
+
+use base::{
+    proto::care::{Mark, Stamp},
+    types::{LogId, Revision},
+};
+
+/// The newest stamps, which are all kept.
+const RECENT_MAX: usize = 4096;
+
+/// Older ones are thinned to one in this many milliseconds.
+const SPACING_MS: i64 = 250;
+
+/// About four hours of a cluster that is never idle, in 4 MiB.
+const OLDER_MAX: usize = 1 << 16;
+
+/// A mark for the last entry of each time, in the order of the log.
+#[derive(Default)]
+pub struct Timeline(Mutex<Marks>);
+
+#[derive(Default)]
+struct Marks {
+    older: VecDeque<Mark>,
+    recent: VecDeque<Mark>,
+}
+
+/// What an entry says of its time.
+pub(super) enum Timed {
+    /// It is no command, and changes nothing that clients have stored.
+    Internal,
+    Command(Option<Box<Stamp>>),
+    /// It stands for all entries that a snapshot has replaced.
+    Unknown,
+}
+
+impl Timeline {
+    pub(super) fn extend(&self, entries: impl IntoIterator<Item = (LogId, Timed, Revision)>) {
+        let mut marks = self.lock();
+        for (id, timed, revision) in entries {
+            let last = marks.recent.back().copied().unwrap_or_else(|| Mark::default().untimed());
+            let next = Mark { revision: revision.get(), ..last.moved_to(id) };
+            marks.push(match timed {
+                Timed::Internal => next,
+                Timed::Command(stamp) => next.stamped(stamp.as_deref()),
+                Timed::Unknown => next.untimed(),
+            });
+        }
+    }
+
+    /// All marks, the oldest first.
+    pub fn marks(&self) -> Vec<Mark> {
+        self.lock().all().copied().collect()
+    }
+
+    /// The last mark that is not beyond an entry.
+    pub fn up_to(&self, index: u64) -> Option<Mark> {
+        self.lock().all().rfind(|mark| mark.index <= index).copied()
+    }
+
+    /// By when a revision was made, in milliseconds since 1970, if that is known.
+    pub fn time_of(&self, revision: i64) -> Option<i64> {
+        let marks = self.lock();
+        let within = |part: &VecDeque<Mark>| {
+            part.get(part.partition_point(|mark| mark.revision < revision)).copied()
+        };
+        let mark = within(&marks.older).or_else(|| within(&marks.recent))?;
+        let is_seen = marks.all().next()?.revision < revision;
+        (is_seen && mark.clock?.process != 0).then_some(mark.unix_ms)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Marks> {
+        self.0.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+impl Marks {
+    fn all(&self) -> impl DoubleEndedIterator<Item = &Mark> {
+        self.older.iter().chain(&self.recent)
+    }
+
+    fn push(&mut self, mark: Mark) {
+        self.recent.pop_back_if(|last| (last.unix_ms, last.clock) == (mark.unix_ms, mark.clock));
+        if self.recent.len() == RECENT_MAX
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            let is_near =
+                |it: &&Mark| it.clock == oldest.clock && oldest.unix_ms - it.unix_ms <= SPACING_MS;
+            if self.older.iter().rev().take(2).filter(is_near).count() == 2 {
+                self.older.pop_back();
+            } else if self.older.len() == OLDER_MAX {
+                self.older.pop_front();
+            }
+            self.older.push_back(oldest);
+        }
+        self.recent.push_back(mark);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::proto::care::{Clock, Coverage};
+
+    fn apply(timeline: &Timeline, (term, index): (u64, u64), unix_ms: Option<i64>) {
+        let clock = Some(Clock { process: 1, is_confirmed: true, ..Clock::default() });
+        let timed = Timed::Command(unix_ms.map(|unix_ms| Box::new(Stamp { unix_ms, clock })));
+        let revision = Revision::from_wire(index.cast_signed()).unwrap();
+        timeline.extend([(LogId { term, node: 1, index }, timed, revision)]);
+    }
+
+    fn revision_at(timeline: &Timeline, unix_ms: i64) -> Option<i64> {
+        Coverage::of(&timeline.marks(), unix_ms).state(false, "").ok().map(|mark| mark.revision)
+    }
+
+    #[test]
+    fn a_command_without_a_stamp_has_a_time_only_in_the_term_of_one() {
+        let timeline = Timeline::default();
+        let log = [(1, Some(10)), (1, None), (1, Some(20)), (2, None), (3, Some(30))];
+        for ((term, unix_ms), index) in log.into_iter().zip(1..) {
+            apply(&timeline, (term, index), unix_ms);
+        }
+        assert_eq!([15, 25].map(|time| revision_at(&timeline, time)), [Some(2), None]);
+        assert_eq!([3, 4].map(|revision| timeline.time_of(revision)), [Some(20), None]);
+    }
+
+    #[test]
+    fn old_times_lose_at_most_the_spacing_and_never_the_last_write_before_a_pause() {
+        let timeline = Timeline::default();
+        for index in 1..=10_000_u64 {
+            let pause = if index > 1010 { 100_000 } else { 0 };
+            apply(&timeline, (1, index), Some(index.cast_signed() + pause));
+        }
+        assert!(timeline.marks().len() < RECENT_MAX + 50);
+        assert!((450..=700).contains(&revision_at(&timeline, 700).unwrap()));
+        assert_eq!(revision_at(&timeline, 50_000), Some(1010));
+        assert_eq!(revision_at(&timeline, 109_001), Some(9001));
+    }
+}
