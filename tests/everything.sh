@@ -26,6 +26,7 @@ if command -v go >/dev/null; then
     step go-check make --no-print-directory go-check
     step go-helpers make --no-print-directory go-helpers
     step interop make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" interop
+    step recovery make --no-print-directory ORRERY_BIN="$CARGO_TARGET_DIR/debug/orrery" recovery SEEDS=10
 else
     skip "lints of Go, its clientv3, etcdctl and the comparison with etcd: Go is not installed"
 fi

@@ -26,6 +26,8 @@ run fuzz SECONDS_EACH=60
 if command -v go >/dev/null; then
     run etcd-suite
     run interop-older
+    run recovery
+    run recovery-broken
     run many-leases
     run kubernetes
     run jetcd

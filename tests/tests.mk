@@ -35,7 +35,7 @@ CONFORMANCE = ETCD=$${ETCD:-$$(peers=$(PEERS) && echo $$peers/etcd)} \
 BY_CARGO = conformance conformance-fuzz golden prometheus-test \
 	cluster-tests cluster-tests-etcd fault-rounds big-restart \
 	region-targets region-tables region-picture bench speed-targets bench-trial bench-parts gap rolling-restart
-.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-check go-helpers interop interop-older many-leases clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
+.PHONY: $(BY_CARGO) peers workshop-targets house-targets writes-targets connect-targets throughput-targets care-targets go-check go-helpers interop interop-older recovery recovery-broken many-leases clients suites jetcd etcd-suite compose-test compose-up-test compose-kubernetes-test
 $(BY_CARGO): setup
 
 peers: ## build the etcd to compare with (a minute; then cached)
@@ -56,6 +56,16 @@ interop: ## Go clientv3 and etcdctl against the server, and moves from and to et
 interop-older: ## connecting, moving and adopting with etcd 3.4, 3.5 and 3.6 as the source
 	peers=$(PEERS) && server=$(TESTED_BIN) && tests/interop/older.sh $$server $$peers \
 		&& tests/interop/older.sh $$server $$peers 20
+
+RECOVERY = peers=$(PEERS) && server=$$(realpath $(TESTED_BIN)) && cargo build --quiet -p orrery-clockshim && cd tests/recovery \
+	&& ETCD=$$peers/etcd ORRERY_BIN=$$server CLOCK_SHIM=$(CARGO_TARGET_DIR)/debug/liborrery_clockshim.so \
+	SEEDS=$(or $(SEEDS),500) go test -count=1 -parallel 6 -timeout 90m
+
+recovery: ## backup, undo, joining and moves together, under faults, against a model (SEEDS=500 from SEED=1; FAVOUR=step)
+	$(RECOVERY) -run TestEachCommand
+
+recovery-broken: ## five builds that are broken on purpose must fail that
+	$(RECOVERY) -run TestBrokenBuilds
 
 many-leases: ## 100,000 leases and 100,000 watches on one connection, over a leader's loss
 	peers=$(PEERS) && server=$$(realpath $(SHIPPED_BIN)) && cd tests/interop && ORRERY_MANY=100000 \

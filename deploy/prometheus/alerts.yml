@@ -322,6 +322,17 @@ groups:
             The backup, or the work for a connected cluster, has stopped at {{ $labels.instance }}
             and is being restarted. The member still serves. Its log has the message.
 
+      - alert: orreryStandbyFailing
+        expr: orrery_standby_failing{job=~".*(etcd|orrery).*"} > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: A connected cluster is not in step with {{ $labels.job }}.
+          description: >-
+            There can be no cutover or rollback between {{ $labels.job }} and its source.
+            `orrery cluster show` says why, and names what clients have written at the old cluster.
+
       - alert: orreryMemberDamaged
         expr: orrery_member_damaged{job=~".*(etcd|orrery).*"} > 0
         for: 2m

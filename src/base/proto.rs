@@ -82,8 +82,8 @@ pub mod connect {
         ClustersDeleteRequest, ClustersListRequest, ClustersResponse, ClustersSwitchRequest,
         Connection, ConnectionRemove, ConnectionSet, Connectivity, CopiedRow, CopyEnd, CopyPart,
         HotKey, KindOfKeys, Mirror, MirroredLease, MirroredLeases, MirroredRevision, MirroredUsers,
-        Recognised, Source, SourceMember, Stage, StageSet, Standby, StandbyReport, clusters_asked,
-        clusters_client, clusters_server, mirror,
+        PushedUsers, Recognised, Source, SourceMember, SourceNotes, SourcePosition, Stage,
+        StageSet, Standby, StandbyReport, clusters_asked, clusters_client, clusters_server, mirror,
     };
 }
 

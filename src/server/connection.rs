@@ -69,6 +69,15 @@ impl Connections {
         Ok(Connections { list, standby: standby(rows)? })
     }
 
+    /// The cluster ids under which the standby's source may be sent requests. After a prefix has
+    /// moved, no comparison can recognise a new id, so that of the last `connect` counts too.
+    pub fn source_ids(&self) -> [u64; 2] {
+        let Standby { name, prefix, cluster_id, .. } = &self.standby;
+        let given =
+            self.named(name).filter(|_| !prefix.is_empty() && !self.standby.stage().follows());
+        [*cluster_id, given.map_or(*cluster_id, |connection| connection.cluster_id)]
+    }
+
     pub fn named(&self, name: &str) -> Option<&Connection> {
         self.list.iter().find(|connection| connection.name == name)
     }

@@ -53,7 +53,7 @@ pub use digest::state_digest;
 pub use inspect::{Status, hash_kv, status};
 pub use load::{Source, restore};
 pub use membership::Membership;
-pub use received::Received;
+pub use received::{Overlap, Received};
 pub use save::{save, save_for_any};
 pub use settle::{Bump, Origin, Restored, Settled, rehouse};
 

@@ -1,4 +1,8 @@
 //! A client of another cluster, etcd or Orrery: the source of a connection.
+//!
+//! Another cluster may answer at an address at any time. So the link that [`Source::link`] returns
+//! is one network connection, to one process, and never reconnects: what has been verified about
+//! it stays true.
 
 mod calls;
 mod dial;
@@ -7,11 +11,12 @@ mod snapshot;
 
 use std::{sync::Arc, time::Duration};
 
+use arc_swap::ArcSwapOption;
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{sync::Mutex, time::Instant};
 
 pub(crate) use calls::{Answers, Call, Events, WATCH, everything};
-pub(crate) use link::Link;
+pub(crate) use link::{Link, OWN_USER};
 
 use base::proto::connect;
 
@@ -22,6 +27,7 @@ const FAILURE_KEPT: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct Source {
     links: Arc<[Link]>,
+    chosen: Arc<ArcSwapOption<Link>>,
     /// Locked by whoever searches for an endpoint that works.
     failed: Arc<Mutex<Option<(Instant, Error)>>>,
 }
@@ -56,6 +62,11 @@ impl Error {
         self.says("lease not found")
     }
 
+    /// Whether the request exceeds `--max-request-bytes` or `--max-txn-ops` there.
+    pub(crate) fn exceeds_limits(&self) -> bool {
+        self.says("too many operations") || self.says("large")
+    }
+
     /// Whether the source is too old for the call.
     pub(crate) fn is_unimplemented(&self) -> bool {
         matches!(self, Error::Refused { code, .. } if *code == tonic::Code::Unimplemented as i32)
@@ -74,10 +85,10 @@ impl Source {
         if links.is_empty() {
             return Err(Error::Invalid("the connection has no endpoints".to_owned()));
         }
-        Ok(Source { links, failed: Arc::default() })
+        Ok(Source { links, chosen: Arc::default(), failed: Arc::default() })
     }
 
-    /// One for each endpoint.
+    /// One for each endpoint. These reconnect, so they are only for reading its status.
     pub(crate) fn links(&self) -> &[Link] {
         &self.links
     }
@@ -88,7 +99,28 @@ impl Source {
     /// # Errors
     /// [`Error::Unsent`] with what is wrong at each.
     pub(crate) async fn link(&self) -> Result<Link, Error> {
-        let chosen = || self.links.iter().find(|link| link.is_chosen()).cloned();
+        self.search(&[], true).await
+    }
+
+    /// The same, to a cluster with one of these ids.
+    pub(crate) async fn link_to(&self, ids: &[u64]) -> Result<Link, Error> {
+        self.search(ids, false).await
+    }
+
+    /// The same, or to another cluster if no such one answers.
+    pub(crate) async fn link_preferring(&self, id: u64) -> Result<Link, Error> {
+        self.search(&[id], true).await
+    }
+
+    /// The link that has worked last, unless it has failed since.
+    pub(crate) fn current(&self) -> Option<Link> {
+        self.chosen.load().as_deref().filter(|link| link.check_usable().is_ok()).cloned()
+    }
+
+    async fn search(&self, ids: &[u64], takes_others: bool) -> Result<Link, Error> {
+        let is_wanted =
+            |link: &Link| ids.is_empty() || link.cluster_id().is_none_or(|id| ids.contains(&id));
+        let chosen = || self.current().filter(is_wanted);
         if let Some(link) = chosen() {
             return Ok(link);
         }
@@ -100,12 +132,22 @@ impl Source {
             return Err(error.clone());
         }
         let mut probes: FuturesUnordered<_> = self.links.iter().map(Link::probe).collect();
-        let mut reasons = Vec::new();
-        while let Some(probed) = probes.next().await {
+        let (mut reasons, mut found) = (Vec::new(), None);
+        while !found.as_ref().is_some_and(is_wanted)
+            && let Some(probed) = probes.next().await
+        {
             match probed {
-                Ok(link) => return Ok(link.clone()),
+                Ok(link) if takes_others || is_wanted(&link) => found = Some(link),
+                Ok(link) => {
+                    let (url, id) = (link.url(), link.cluster_id().unwrap_or_default());
+                    reasons.push(format!("{url}: it is another cluster, {id:x}"));
+                }
                 Err(reason) => reasons.push(reason),
             }
+        }
+        if let Some(link) = found {
+            self.chosen.store(Some(Arc::new(link.clone())));
+            return Ok(link);
         }
         reasons.sort();
         let error = Error::Unsent(reasons.join("; "));

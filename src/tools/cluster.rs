@@ -56,13 +56,19 @@ enum Command {
     Cutover {
         #[command(flatten)]
         planned: Planned,
-        /// Refuse if a client has written to the source directly within this time, a minute at
-        /// most. An API server writes every ten seconds.
+        /// Refuse if a client has written or renewed a lease at the source directly within this
+        /// time, an hour at most. An API server writes every ten seconds.
         #[arg(long, value_name = "TIME", value_parser = duration, default_value = "15s")]
         quiet_for: Duration,
     },
     /// Give the writes back to the source, and be its standby again.
-    Rollback(Planned),
+    Rollback {
+        #[command(flatten)]
+        planned: Planned,
+        /// Overwrite users, and keys of a moved prefix, that others have changed at the source.
+        #[arg(long)]
+        force: bool,
+    },
     /// Forget a connection. Both clusters keep their data.
     Delete {
         #[command(flatten)]
@@ -162,6 +168,7 @@ impl Command {
             name: planned.named.name.clone(),
             quiet_ms: u64::try_from(quiet.as_millis()).unwrap_or(u64::MAX),
             dry_run: planned.dry_run,
+            force: false,
         };
         Ok(match self {
             Command::Connect(connect) => Order::Connect(ClustersConnectRequest {
@@ -178,7 +185,10 @@ impl Command {
                 Order::List(ClustersListRequest { name: name.clone() })
             }
             Command::Cutover { planned, quiet_for } => Order::Cutover(switch(planned, *quiet_for)),
-            Command::Rollback(planned) => Order::Rollback(switch(planned, Duration::ZERO)),
+            Command::Rollback { planned, force } => Order::Rollback(ClustersSwitchRequest {
+                force: *force,
+                ..switch(planned, Duration::ZERO)
+            }),
             Command::Delete { planned, force, .. } => Order::Delete(ClustersDeleteRequest {
                 name: planned.named.name.clone(),
                 force: *force,
@@ -191,7 +201,7 @@ impl Command {
         match self {
             Command::Connect(connect) => connect.planned.dry_run,
             Command::Cutover { planned, .. }
-            | Command::Rollback(planned)
+            | Command::Rollback { planned, .. }
             | Command::Delete { planned, .. } => planned.dry_run,
             Command::List | Command::Show(_) => false,
         }
@@ -205,6 +215,7 @@ async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse,
     })?;
     let user = connection.as_user(channel.clone()).await?;
     let mut client = ClustersClient::with_interceptor(channel, user);
+    let may_change = !matches!(order, Order::List(_));
     let done = match order {
         Order::Connect(order) => client.add(order).await,
         Order::List(order) => client.list(order).await,
@@ -212,6 +223,9 @@ async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse,
         Order::Rollback(order) => client.rollback(order).await,
         Order::Delete(order) => client.delete(order).await,
     };
+    for warning in done.iter().flat_map(|done| &done.get_ref().warnings) {
+        eprintln!("Warning: {warning}.");
+    }
     done.map(tonic::Response::into_inner).map_err(|status| match status.code() {
         Code::FailedPrecondition => failed(status.message()),
         Code::Unimplemented => Failure::new(
@@ -219,6 +233,13 @@ async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse,
             "--endpoints must name an Orrery of a release that connects clusters; the cluster to \
              connect is named by --source-endpoints",
         ),
+        Code::Unknown | Code::Unavailable | Code::Cancelled if may_change => {
+            let Failure { exit, message } = of_status(status);
+            Failure::new(
+                exit,
+                format!("{message}; it may have been carried out, see `orrery cluster list`"),
+            )
+        }
         _ => of_status(status),
     })
 }

@@ -218,4 +218,12 @@ func TestASecureClusterIsReachedThroughAProxyUntilItsCertificateEnds(t *testing.
 	renewed := w.order(showing(good, root)...)
 	expect(t, "with a new one", renewed.ConnectivityStatus, "Connected")
 	expect(t, "hindrances", slices.Equal(renewed.Hindrances, nil), true)
+
+	// The answer may come when the users of the source are in force here.
+	t.Log(w.Run(showing(good, root, through, known, "--name=old", "--standby")...))
+	w.Flags = append(w.Flags, "--user=root:"+password("root"))
+	w.until("a standby", hasState("Standby"))
+	w.order("cutover", "--quiet-for=0s")
+	etcdctl(t, w.Endpoints(), "", "put", "moved", "v", "--user=root:"+password("root"))
+	w.order("rollback")
 }

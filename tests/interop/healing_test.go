@@ -157,3 +157,22 @@ func TestAPeerCertificateIsEnoughToJoin(t *testing.T) {
 	check(t, m.Start())
 	logs(t, m, tookItsPlace)
 }
+
+func TestAJoinTokenCountsBesideAPeerCA(t *testing.T) {
+	t.Parallel()
+	authority := must(members.NewAuthority(t.TempDir()))
+	token := func() string { return must(members.WriteSecret(t.TempDir(), "token")) }
+	c := must(authority.StartCluster(orrery(t), t.TempDir(), 3, must(authority.Issue("client"))))
+	t.Cleanup(c.End)
+	for _, m := range c.Members {
+		m.Kill()
+	}
+	check(t, c.Start("--join-token-file="+token()))
+	m := c.Members[0]
+	m.Kill()
+	check(t, os.RemoveAll(m.Argument("--data-dir")))
+	m.Arguments = append(m.Arguments, c.JoinFlag())
+	m.Set("--join-token-file", token())
+	check(t, m.Start())
+	logs(t, m, "does not have the members' token")
+}

@@ -31,7 +31,7 @@ if [[ -n $oldest && $("$oldest" --version) == 'etcd Version: 3.4.'* ]]; then
 else
     echo 'SKIPPED etcd 3.4: ETCD_3_4 names none'
 fi
-tests=$(sed -n 's/^func \(Test[A-Za-z]*\)(.*/\1/p' {connect,standby,switch,prefix,adopt,adopt_random}_test.go | paste -sd '|')
+tests=$(sed -n 's/^func \(Test[A-Za-z]*\)(.*/\1/p' {connect,standby,switch,prefix,move_faults,adopt,adopt_random}_test.go | paste -sd '|')
 if [ -n "$seeds" ]; then
     # 3.5.1 to 3.5.19 do not write promotions to their file.
     sources+=("$(built 3.5.17)" "$peers/etcd")

@@ -156,6 +156,9 @@ func TestAnInterruptedCopy(t *testing.T) {
 		w.order("connect", "--standby", sourceAt(old.Endpoints()...))
 		w.until("in part", func(r members.Report) bool { return r.Standby.CopiedBytes > 0 })
 		refused(t, w.Endpoints(), "still copying", "get", "large/0", "--consistency=s")
+		refused(t, w.Endpoints(), "still copying", "snapshot", "save", t.TempDir()+"/empty.db")
+		contains(t, page(t, w.Members[0].URL()+"/readyz"), "linearizable_read failed")
+		contains(t, page(t, w.Members[0].URL()+"/livez"), "ok")
 		w.Members[0].Environment = nil
 		return w
 	}

@@ -18,7 +18,7 @@ type Tool struct {
 type Report struct {
 	Name, ConnectivityStatus, Reason, Version string
 	Revision, DBSize                          int64
-	Alarms, Hindrances, Steps                 []string
+	Alarms, Hindrances, Warnings, Steps       []string
 	Members                                   []struct {
 		Name, Version string
 		IsLeader      bool

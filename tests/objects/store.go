@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -32,6 +33,10 @@ const (
 	Gone
 	// Slow takes a second for each write.
 	Slow
+	// Unconditional answers conditional writes with 501.
+	Unconditional
+	// WithoutParts is Gone for the parts of checkpoints, so that a restore waits in its middle.
+	WithoutParts
 )
 
 // What a request meets whose luck, of a hundred, is below these.
@@ -59,7 +64,8 @@ type Store struct {
 // Start returns an honest one.
 func Start() (*Store, error) {
 	s := &Store{backend: s3mem.New(), luck: func() int { return rand.IntN(100) }}
-	s.honest = gofakes3.New(s.backend, gofakes3.WithLogger(gofakes3.DiscardLog())).Server()
+	// Unlike S3 it serves clients with wrong clocks, as a directory does.
+	s.honest = gofakes3.New(s.backend, gofakes3.WithLogger(gofakes3.DiscardLog()), gofakes3.WithTimeSkewLimit(0)).Server()
 	s.Server = httptest.NewServer(s)
 	return s, s.backend.CreateBucket(Bucket)
 }
@@ -104,7 +110,9 @@ func (s *Store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	switch {
-	case mood == Gone || luck < failsBelow:
+	case mood == Unconditional && r.Header.Get("If-None-Match") != "":
+		http.Error(w, "not implemented", http.StatusNotImplemented)
+	case mood == Gone || luck < failsBelow || mood == WithoutParts && strings.Contains(r.URL.Path, "/parts/"):
 		http.Error(w, "out of order", http.StatusServiceUnavailable)
 	case isPut && luck < liesBelow:
 		s.Lies.Add(1)

@@ -160,10 +160,16 @@ func (w *world) runTwin() {
 	if output, ok := w.tool(restore...); !ok {
 		panic(output)
 	}
-	// Alone, it never connects to the cluster's members.
 	twin.Arguments = slices.Concat(twin.Arguments, w.backup, []string{"--force-new-cluster", "--backup-trial-interval=1s", "--backup-retention-days=0"})
 	twin.Environment = []string{"FAILPOINTS=" + w.failpoints}
+	// As in another network: until it has dropped the other members from its list, it must not reach them.
+	for _, l := range w.peerLinks {
+		l.cut(true)
+	}
 	w.restart(twin)
+	for _, l := range w.peerLinks {
+		l.cut(false)
+	}
 	for range 12 {
 		w.call(twin.URL, func(ctx context.Context, c *clientv3.Client) { must(c.Put(ctx, "/app/0", "twin")) })
 	}

@@ -4,6 +4,7 @@ package recovery
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"orrery.invalid/tests/members"
@@ -87,6 +89,13 @@ func (w *world) rollBack() {
 	delete(found, "user orrery-connection")
 	if wrong := found.differing(w.now().state); len(wrong) > 0 {
 		violated("after the rollback the etcd has %v", wrong)
+	}
+	for name := range found.under("user u") {
+		w.call(w.etcd.URL, func(ctx context.Context, c *clientv3.Client) {
+			if _, err := c.Authenticate(ctx, strings.TrimPrefix(name, "user "), "secret"); errors.Is(err, rpctypes.ErrAuthFailed) {
+				violated("after the rollback %s has another password", name)
+			}
+		})
 	}
 	w.expectCurrent("after the rollback")
 }

@@ -3,7 +3,7 @@
 
 use super::{
     Error, Line, Name,
-    line::{PARTS, reach},
+    line::{HISTORY, PARTS, TRIALS, reach},
 };
 
 /// Consecutive states for which no object is missing.
@@ -41,7 +41,41 @@ impl Line {
                 spans.push(Span { checkpoints: vec![checkpoint], newest });
             }
         }
+        // An entry makes one revision at most, unless it ends a standby's copy or raises the
+        // revision.
+        let known =
+            spans.iter().take(1).map(|it| &it.checkpoints[0]).chain(pieces.iter().map(|it| &it.0));
+        let known: Vec<&Name> = known.filter(|name| name.index != 0).collect();
+        let skips = |pair: &&[&Name]| {
+            pair[1].revision.abs_diff(pair[0].revision) > pair[1].index.abs_diff(pair[0].index)
+        };
+        let mut skipping = known.windows(2).filter(skips);
+        if let Some(first) = skipping.next() {
+            let (from, to) = (first[0].revision, skipping.next_back().unwrap_or(first)[1].revision);
+            missing.push(format!("revisions between {from} and {to} that the cluster has skipped"));
+        }
         Ok((spans, missing))
+    }
+
+    /// Reads the objects that no restore reads, and returns what is wrong with them.
+    pub async fn read_unused(&self) -> Result<Vec<Error>, Error> {
+        let first = self.checkpoints().await?.first().map_or(u64::MAX, |name| name.last);
+        let mut pieces = self.pieces_from(0, |folder| folder.last < first).await?;
+        pieces.retain(|(name, _)| name.last <= first);
+        let (mut paths, mut errors) =
+            (Vec::from_iter(pieces.into_iter().map(|it| it.1)), Vec::new());
+        for folder in [HISTORY, TRIALS].map(|folder| format!("{}/{folder}", self.name())) {
+            paths
+                .extend(self.target.list(&folder).await?.iter().map(|it| format!("{folder}/{it}")));
+        }
+        for path in paths {
+            match self.target.get::<()>(&path).await {
+                // It may have been pruned meanwhile.
+                Ok(()) | Err(Error::Missing(_)) => {}
+                Err(error) => errors.push(error),
+            }
+        }
+        Ok(errors)
     }
 
     /// Checks that the parts of one checkpoint are there.

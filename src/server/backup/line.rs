@@ -178,6 +178,11 @@ impl Line {
         Ok(mark.map(|mark| End { mark, entry: None, uptime_ms }))
     }
 
+    /// Whether it has neither pieces nor checkpoints.
+    pub async fn is_empty(&self) -> Result<bool, Error> {
+        Ok(self.names(LOG).await?.is_empty() && self.checkpoints().await?.is_empty())
+    }
+
     /// The names of its first and its last state, whatever is missing in between.
     pub(super) async fn extent(&self) -> Result<(Name, Name), Error> {
         let mut names = self.names(LOG).await?;

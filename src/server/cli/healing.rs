@@ -55,6 +55,7 @@ pub(super) fn options(config: &Config) -> anyhow::Result<care::Options> {
         access(program, AccessFlags::X_OK).map_err(io::Error::from).with_context(about)?;
     }
     Ok(care::Options {
+        compacts: config.auto_compaction.is_some(),
         backup,
         joins,
         admits,

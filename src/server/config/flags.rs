@@ -217,7 +217,7 @@ const OWN: &[Flag] = &[
     flag(Care, "join", Urls, "", Acts,
         "Peer URLs of a running cluster, which this member joins whenever it has no data, or damaged data."),
     flag(Care, "join-token-file", Text, "", Acts,
-        "Secret that members share, by which one may join where peers have no certificates."),
+        "Secret that members share, and that one needs to join, with or without a certificate."),
     flag(Care, "rebuild-source-with", Text, "", Acts,
         "Program that restores a connected cluster from a snapshot, when that is out of step after a cutover."),
 ];

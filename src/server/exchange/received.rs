@@ -4,10 +4,14 @@
 //! the snapshot also lacks the deletions in between. For each key that is gone, a deletion is made
 //! up, below the new floor, where nobody can read it.
 
+mod overlap;
+
 use std::{collections::BTreeSet, fs::File, mem};
 
 use bytes::Bytes;
 use prost::Message;
+
+pub use overlap::Overlap;
 
 use super::{Error, load, names};
 use crate::{

@@ -39,6 +39,7 @@ pub(crate) struct Maintenance {
     proposals: Proposals,
     space: Space,
     saver: Saver,
+    passage: node::Passage,
     credentials: Credentials,
     header: Header,
 }
@@ -53,6 +54,7 @@ impl Maintenance {
             proposals,
             space: node.space.clone(),
             saver: node.saver.clone(),
+            passage: node.passage.clone(),
             credentials: node.credentials.clone(),
             header,
         }
@@ -148,6 +150,7 @@ impl maintenance_server::Maintenance for Maintenance {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         // Without a quorum, what this member has is needed all the more.
         let _ = timeout(CATCH_UP_MAX, self.reader.reach(Freshness::Linearizable, None)).await;
+        self.passage.check_readable()?;
         Ok(Response::new(saved::stream(self.saver.save().await?)))
     }
 

@@ -19,7 +19,7 @@ use tracing::warn;
 use crate::{
     alarm::{Alarm, Kind},
     http::{self, text},
-    node::{Error, Freshness, Node, Serves},
+    node::{Error, Fresh, Freshness, Node, Serves},
 };
 
 /// Something that is checked about a member.
@@ -108,7 +108,13 @@ fn reason(alarm: Alarm) -> String {
 }
 
 async fn read(node: &Node, freshness: Freshness) -> Result<(), String> {
-    node.reader.view(freshness).await.map(drop).map_err(in_etcds_words)
+    let view = node.reader.view(freshness).await.map_err(in_etcds_words)?;
+    // A standby that can't serve such a read is not ready; a restart would not help it.
+    if matches!(freshness, Freshness::Linearizable) {
+        let fresh = node.passage.freshen(Fresh { view, staleness: None }, freshness).await;
+        fresh.map_err(in_etcds_words)?;
+    }
+    Ok(())
 }
 
 fn in_etcds_words(error: Error) -> String {

@@ -56,6 +56,8 @@ pub struct Options {
     /// Whether it can ask to join: then it sees to its own promotion, and gives up damaged data.
     pub joins: bool,
     pub admits: Admits,
+    /// Whether it has `--auto-compaction-retention`.
+    pub compacts: bool,
     /// The names of the flags that were set.
     pub flags: Vec<String>,
     /// Whether the data directory is still there.

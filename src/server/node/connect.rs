@@ -18,13 +18,19 @@ mod compare;
 mod copy;
 mod duty;
 mod follow;
+mod foreign;
 mod hindrances;
+mod identity;
 mod leases;
+mod limits;
+mod login;
+mod notes;
 mod orders;
 mod passage;
 mod posts;
 mod prefix;
 mod rebuild;
+mod renewals;
 mod replay;
 mod report;
 mod strangers;
@@ -32,6 +38,7 @@ mod survey;
 mod switch;
 mod term;
 mod trouble;
+mod unanswered;
 mod users;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -88,6 +95,8 @@ pub(crate) struct Parts {
     /// Where snapshots are received; `None` when the state is in memory.
     pub(crate) dir: Option<PathBuf>,
     pub(crate) rebuild: Option<Rebuild>,
+    /// Whether this member has `--auto-compaction-retention`.
+    pub(crate) compacts: bool,
     pub(crate) saver: Saver,
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,

@@ -170,6 +170,11 @@ impl<A> Answers<A> {
 }
 
 impl Events {
+    /// As [`Events::next`], where a response is due.
+    pub(crate) async fn expect_next(&mut self) -> Result<WatchResponse, Error> {
+        self.0.link.clone().within(ANSWER_TIMEOUT, self.next()).await
+    }
+
     /// Waits for as long as nothing happens. A watcher that ends for another reason than a
     /// compaction is an error.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {

@@ -33,7 +33,7 @@ pub(super) struct Dialler {
 /// No stream was made, so nothing was sent.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Undialled(String);
+pub(super) struct Undialled(pub(super) String);
 
 impl Dialler {
     pub(super) fn new(source: &Source) -> Result<Dialler, Error> {

@@ -3,7 +3,7 @@
 use std::{
     error::Error as _,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
@@ -52,30 +52,44 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 const LOGGED_OUT: [&str; 3] =
     ["invalid auth token", "user name is empty", "revision of auth store is old"];
 
+/// The user that a leader adds at a source, where the connection's login would stop working.
+pub(crate) const OWN_USER: &str = "orrery-connection";
+
+const CLOSED: &str = "the connection was closed";
+
 /// Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Link(Arc<Shared>);
 
 struct Shared {
     url: PeerUrl,
+    endpoint: Endpoint,
     channel: Channel,
     dialler: Arc<Dialler>,
     login: Arc<Login>,
-    is_chosen: AtomicBool,
+    /// Dropped after a failure: an etcd that was restored would wait for the log index in it.
+    token: Mutex<Option<AsciiMetadataValue>>,
+    has_failed: AtomicBool,
+    is_verified: AtomicBool,
+    cluster_id: OnceLock<u64>,
     certificate_end: Arc<AtomicI64>,
 }
 
-/// The connection's user, and its token for all endpoints.
+/// The connection's user.
 pub(super) struct Login {
     request: Option<AuthenticateRequest>,
-    token: Mutex<Option<AsciiMetadataValue>>,
+    fallback: Option<AuthenticateRequest>,
 }
 
 impl Login {
     pub(super) fn new(source: &connect::Source) -> Arc<Login> {
-        let (name, password) = (source.user.clone(), source.password.clone());
-        let request = (!name.is_empty()).then_some(AuthenticateRequest { name, password });
-        Arc::new(Login { request, token: Mutex::default() })
+        let login = |name: &String, password: &String| {
+            let (name, password) = (name.clone(), password.clone());
+            (!name.is_empty()).then_some(AuthenticateRequest { name, password })
+        };
+        let request = login(&source.user, &source.password);
+        let fallback = login(&source.fallback_user, &source.fallback_password);
+        Arc::new(Login { request, fallback })
     }
 }
 
@@ -96,18 +110,42 @@ impl Link {
             .keep_alive_timeout(PING_PAUSE)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let certificate_end = Arc::new(AtomicI64::new(0));
+        Ok(Link::lazy((url, endpoint), dialler, login, usize::MAX))
+    }
+
+    /// Dials when it is first used, and `dials` times at most.
+    fn lazy(
+        (url, endpoint): (PeerUrl, Endpoint),
+        dialler: &Arc<Dialler>,
+        login: &Arc<Login>,
+        dials: usize,
+    ) -> Link {
+        let (certificate_end, mut dials) = (Arc::new(AtomicI64::new(0)), 0..dials);
         let shared = (dialler.clone(), url.clone(), certificate_end.clone());
         let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
             let (dialler, url, certificate_end) = shared.clone();
+            let dial = dials.next();
             async move {
+                dial.ok_or_else(|| Undialled(CLOSED.to_owned()))?;
                 let (stream, end) = dialler.dial(&url).await?;
                 certificate_end.store(end.unwrap_or(0), Ordering::Relaxed);
                 Ok::<_, Undialled>(TokioIo::new(stream))
             }
         }));
-        let (dialler, login, is_chosen) = (dialler.clone(), login.clone(), AtomicBool::new(false));
-        Ok(Link(Arc::new(Shared { url, channel, dialler, login, is_chosen, certificate_end })))
+        let (dialler, login) = (dialler.clone(), login.clone());
+        let (token, has_failed, is_verified, cluster_id) = Default::default();
+        Link(Arc::new(Shared {
+            url,
+            endpoint,
+            channel,
+            dialler,
+            login,
+            token,
+            has_failed,
+            is_verified,
+            cluster_id,
+            certificate_end,
+        }))
     }
 
     pub(crate) fn url(&self) -> &PeerUrl {
@@ -119,19 +157,50 @@ impl Link {
         Some(self.0.certificate_end.load(Ordering::Relaxed)).filter(|end| *end != 0)
     }
 
-    pub(super) fn is_chosen(&self) -> bool {
-        self.0.is_chosen.load(Ordering::Relaxed)
+    /// `None` if the user may not read.
+    pub(super) fn cluster_id(&self) -> Option<u64> {
+        self.0.cluster_id.get().copied()
     }
 
-    /// Chooses this endpoint if it answers a linearizable read; otherwise says why it does not.
-    pub(super) async fn probe(&self) -> Result<&Link, String> {
-        let why = match self.call_within(smallest_key(), PROBE_TIMEOUT).await {
+    /// # Errors
+    /// A call has failed on it, or it was given up.
+    pub(crate) fn check_usable(&self) -> Result<(), Error> {
+        match self.0.has_failed.load(Ordering::Relaxed) {
+            true => Err(Error::Unsent(CLOSED.to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    /// Makes the source search for another.
+    pub(crate) fn give_up(&self) {
+        self.0.has_failed.store(true, Ordering::Relaxed);
+        // Otherwise a login is under way, which replaces it.
+        if let Ok(mut token) = self.0.token.try_lock() {
+            *token = None;
+        }
+    }
+
+    /// Whether it has been shown to lead to the cluster whose data this one holds.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.0.is_verified.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_verified(&self) {
+        self.0.is_verified.store(true, Ordering::Relaxed);
+    }
+
+    /// A new connection to this endpoint if it answers a linearizable read, or why it does not.
+    pub(super) async fn probe(&self) -> Result<Link, String> {
+        let Shared { url, endpoint, dialler, login, .. } = &*self.0;
+        let link = Link::lazy((url.clone(), endpoint.clone()), dialler, login, 1);
+        let why = match link.call_within(smallest_key(), PROBE_TIMEOUT).await {
             Err(Error::Lost(why)) => self.0.dialler.diagnose(self.url()).await.unwrap_or(why),
             // A user that may read little is still told the state of the members.
             Err(error) if !error.says("permission denied") => error.to_string(),
-            Ok(_) | Err(_) => {
-                self.0.is_chosen.store(true, Ordering::Relaxed);
-                return Ok(self);
+            Err(_) => return Ok(link),
+            Ok(answer) => {
+                link.0.cluster_id.get_or_init(|| answer.header.unwrap_or_default().cluster_id);
+                return Ok(link);
             }
         };
         Err(format!("{}: {why}", self.url()))
@@ -150,8 +219,15 @@ impl Link {
             let token = self.token().await;
             let first = self.send(request.clone(), token.clone()).await;
             let is_logged_out = |error: &Error| LOGGED_OUT.iter().any(|words| error.says(words));
+            // Without a token etcd judges by the certificate. The fallback may lose its rights.
+            let is_denied = |error: &Error| {
+                error.says("permission denied") || error.says("user name not found")
+            };
             match (&first, &self.0.login.request) {
-                (Err(error), Some(login)) if is_logged_out(error) => {
+                (Err(error), Some(login))
+                    if is_logged_out(error)
+                        || is_denied(error) && (token.is_none() || login.name == OWN_USER) =>
+                {
                     self.send(request, self.log_in(login, token).await?).await
                 }
                 (Err(error), None) if error.says("user name is empty") => {
@@ -187,7 +263,7 @@ impl Link {
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         timeout(limit, work).await.unwrap_or_else(|_| {
-            self.0.is_chosen.store(false, Ordering::Relaxed);
+            self.give_up();
             Err(Error::Lost(format!("no answer within {limit:?}")))
         })
     }
@@ -205,7 +281,7 @@ impl Link {
             },
         };
         if code == Code::Unavailable || !matches!(error, Error::Refused { .. }) {
-            self.0.is_chosen.store(false, Ordering::Relaxed);
+            self.give_up();
         }
         error
     }
@@ -227,7 +303,7 @@ impl Link {
     }
 
     async fn token(&self) -> Option<AsciiMetadataValue> {
-        self.0.login.token.lock().await.clone()
+        self.0.token.lock().await.clone()
     }
 
     /// A token other than the refused one: of all calls that were refused, one logs in.
@@ -236,9 +312,15 @@ impl Link {
         login: &AuthenticateRequest,
         refused: Option<AsciiMetadataValue>,
     ) -> Result<Option<AsciiMetadataValue>, Error> {
-        let mut token = self.0.login.token.lock().await;
+        let mut token = self.0.token.lock().await;
         if *token == refused {
-            *token = match self.send(login.clone(), None).await {
+            let answer = match (self.send(login.clone(), None).await, &self.0.login.fallback) {
+                (Err(error), Some(other)) if error.says("authentication failed") => {
+                    self.send(other.clone(), None).await
+                }
+                (answer, _) => answer,
+            };
+            *token = match answer {
                 Ok(answer) => answer.token.parse().ok(),
                 Err(error) if error.says("authentication is not enabled") => None,
                 Err(error) => return Err(error),

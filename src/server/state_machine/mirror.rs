@@ -171,6 +171,7 @@ fn recognised(found: Recognised, State { batch, standby, .. }: State<'_, '_>) ->
         standby.cluster_id = found.cluster_id;
     }
     standby.apart = found.apart;
+    standby.notes = found.notes.or(standby.notes.take());
     connection::put_standby(batch, standby);
     Effects::of_connections()
 }

@@ -43,6 +43,7 @@ fn cluster(report: &ClusterReport) -> Value {
         "kinds": report.kinds.iter().map(kind).collect::<Value>(),
         "hottestKeys": hottest.collect::<Value>(),
         "hindrances": report.hindrances,
+        "warnings": report.warnings,
         "standby": report.standby.as_ref().map(standby),
     })
 }

@@ -114,11 +114,19 @@ pub(super) fn report(report: &ClusterReport, now: i64) -> String {
         let rows = report.hottest.iter().map(|hot| [key(&hot.key), hot.writes.to_string()]);
         parts.push(table([left("HOTTEST KEY"), right("WRITES")], rows));
     }
-    if report.connectivity() == Connectivity::Connected || !report.hindrances.is_empty() {
-        let each = report.hindrances.iter().map(|hindrance| format!("- {hindrance}\n"));
-        parts.push(match each.collect::<String>().as_str() {
-            "" => "Nothing hinders a move.\n".to_owned(),
-            all => format!("What hinders a move:\n{all}"),
+    for (title, all) in
+        [("Warnings", &report.warnings), ("What hinders a move", &report.hindrances)]
+    {
+        let each: String = all.iter().map(|sentence| format!("- {sentence}\n")).collect();
+        parts.extend((!all.is_empty()).then(|| format!("{title}:\n{each}")));
+    }
+    let has_findings = !report.hindrances.is_empty() || !report.warnings.is_empty();
+    if report.connectivity() == Connectivity::Connected && !has_findings {
+        parts.extend(match &report.standby {
+            None => Some(
+                "Nothing hinders a move. Its data is checked once there is a standby.\n".into(),
+            ),
+            Some(standby) => standby.trouble.is_empty().then(|| "Nothing hinders a move.\n".into()),
         });
     }
     parts.join("\n")

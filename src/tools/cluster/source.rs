@@ -76,6 +76,7 @@ impl Flags {
             proxy_http: self.proxy_http.clone().unwrap_or_default(),
             proxy_skip_range: self.proxy_skip_range.clone().unwrap_or_default(),
             proxy_authorities: content(self.proxy_cert.as_deref())?,
+            ..Source::default()
         })
     }
 }

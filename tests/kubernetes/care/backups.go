@@ -94,7 +94,8 @@ func (s scene) restore(name string, size int, flags []string) (*store, error) {
 	failures := make([]error, size)
 	var all sync.WaitGroup
 	for at, m := range restored.Members {
-		all.Go(func() { _, failures[at] = m.Restore(flags[:len(flags):len(flags)]...) })
+		// The target may have spoilt the last object just before the kill. What that loses is measured.
+		all.Go(func() { _, failures[at] = m.Restore(append([]string{"--allow-earlier"}, flags...)...) })
 	}
 	all.Wait()
 	if err = errors.Join(failures...); err == nil {

@@ -12,6 +12,8 @@ pub struct Connected {
     up: Family<Labels, Gauge>,
     lag: Family<Labels, Gauge>,
     out_of_step: Family<Labels, Gauge>,
+    /// Of the one source whose data this cluster holds.
+    pub failing: Gauge,
 }
 
 impl Connected {
@@ -42,5 +44,7 @@ impl Connected {
             "Revisions that the side which follows lacks", self.lag.clone());
         registry.register("orrery_standby_out_of_step",
             "Whether this cluster and its source have different histories", self.out_of_step.clone());
+        registry.register("orrery_standby_failing",
+            "Whether following the source, or keeping it in step, fails for any reason", self.failing.clone());
     }
 }

@@ -68,7 +68,7 @@ impl Arguments {
             (history.identity.name(), HumanBytes(verifier.bytes), verifier.problems);
         drop(verifier);
         let (Some(last), 0) = (last, problems) else {
-            return Err(failed(format!("history {name} cannot be restored in full; see above")));
+            return Err(failed(format!("history {name} has failed verification; see above")));
         };
         let verified = format!("Verified {bytes} of history {name}, up to {}", last.reached);
         let restored = State::restored(last, &history.lines[history.lines.len() - 1], scratch)?;
@@ -106,6 +106,10 @@ impl Verifier {
         let mut last = None;
         for (line, checkpoints, log_end) in lines {
             (last, self.expected) = (None, None);
+            for error in line.read_unused().await? {
+                self.progress.print(&format!("FAILED  {error}; no restore needs it\n"));
+                self.problems += 1;
+            }
             if checkpoints.is_empty() {
                 self.progress.print(&format!("empty   {} has no checkpoint\n", line.name()));
             }

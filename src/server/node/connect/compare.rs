@@ -5,6 +5,8 @@
 
 use std::{convert::Infallible, time::Duration};
 
+use bytes::Bytes;
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{
@@ -12,13 +14,14 @@ use super::{
     survey::seconds_now,
     trouble::Trouble,
 };
-use crate::{node::Freshness, source::Link, storage::off_thread};
+use crate::{mvcc, node::Freshness, source::Link, storage::off_thread};
 use base::{
     proto::{
         connect::{Recognised, mirror::Change},
-        etcdserverpb::{HashKvRequest, HashKvResponse},
+        etcdserverpb::{HashKvRequest, HashKvResponse, RangeRequest},
+        mvccpb::KeyValue,
     },
-    types::Revision,
+    types::{KeyRange, Revision},
 };
 
 /// Least time between two comparisons.
@@ -29,6 +32,9 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long this cluster may take to reach the revision that the source has hashed.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The last revisions whose keys are read from both sides.
+const SAMPLE_REVISIONS: i64 = 32;
 
 /// Different hashes are an error: [`Trouble::Apart`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +74,7 @@ impl Duty {
         let (revision, verdict) = if self.has_prefix() {
             let revision = if asked == 0 { newest } else { asked };
             match has(revision).await {
-                true => (revision, self.compare_prefix(link, revision).await?),
+                true => (revision, self.compare_keys(link, revision).await?),
                 false => return Ok(Verdict::Unknown),
             }
         } else {
@@ -99,8 +105,62 @@ impl Duty {
         }
     }
 
+    /// Whether the keys that were written last up to a revision are the same there; `false` also if
+    /// that can't be told.
+    pub(super) async fn has_same_last_writes(&self, link: &Link, at: i64) -> Result<bool, Trouble> {
+        let (view, _) = self.now(Freshness::Any).await?;
+        let sample = off_thread(move || {
+            let written = first_changes(view.keys(), at - SAMPLE_REVISIONS, at)?;
+            let read = |kv: KeyValue| {
+                let range = RangeRequest {
+                    key: kv.key,
+                    revision: at,
+                    serializable: true,
+                    ..Default::default()
+                };
+                Ok((view.keys().range(&range)?.kvs, range))
+            };
+            written.into_iter().map(read).collect::<Result<Vec<_>, mvcc::Error>>()
+        });
+        let is_same = |(ours, range): (Vec<KeyValue>, RangeRequest)| async move {
+            link.call(range).await.is_ok_and(|theirs| theirs.kvs == ours)
+        };
+        let same = join_all(sample.await?.into_iter().map(is_same)).await;
+        Ok(!same.is_empty() && !same.contains(&false))
+    }
+
     /// The source has this cluster's history, whatever was thought before.
     pub(super) async fn recognised(&self, cluster_id: u64) -> Result<(), Trouble> {
-        Ok(self.mirror(Change::Recognised(Recognised { apart: String::new(), cluster_id })).await?)
+        Ok(self
+            .mirror(Change::Recognised(Recognised {
+                apart: String::new(),
+                cluster_id,
+                notes: None,
+            }))
+            .await?)
     }
+}
+
+/// The first change, without its value, of each revision after `after` and up to `last` that is not
+/// compacted.
+pub(super) fn first_changes(
+    view: &mvcc::View,
+    after: i64,
+    last: i64,
+) -> Result<Vec<KeyValue>, mvcc::Error> {
+    const READ_BYTES: usize = 256 << 10;
+    let after = after.max(view.floor().map_or(0, Revision::get)).max(1);
+    let (mut next, mut found) =
+        (Revision::from_wire(after + 1).expect("it is positive"), Vec::new());
+    while next.get() <= last.min(view.revision().get()) {
+        let changes;
+        (changes, next) = view.history(&[KeyRange::From(Bytes::new())], next, READ_BYTES)?;
+        let firsts = changes.iter().filter_map(|change| change.events.first()?.kv.as_ref());
+        found.extend(firsts.filter(|kv| kv.mod_revision <= last).map(|kv| KeyValue {
+            key: Bytes::copy_from_slice(&kv.key),
+            value: Bytes::new(),
+            ..*kv
+        }));
+    }
+    Ok(found)
 }

@@ -6,7 +6,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tracing::info;
 
-use super::{duty::Duty, trouble::Trouble};
+use super::{duty::Duty, trouble::Trouble, users::users_of};
 use crate::{exchange::Received, node::Freshness, source::Link, storage::off_thread};
 use base::{
     proto::connect::{CopyEnd, CopyPart, mirror::Change},
@@ -22,6 +22,7 @@ impl Duty {
         info!(name = self.begun.name, "copying a snapshot of a connected cluster");
         self.progress.send_modify(|progress| progress.copied_bytes = 0);
         let received = Arc::new(self.receive(link).await?);
+        self.verify_snapshot(link, &received).await?;
         let (view, standby) = self.now(Freshness::Linearizable).await?;
         let (head, earlier) = (view.keys().revision(), standby.copy.unwrap_or_default());
         if received.floor < earlier.floor {
@@ -41,13 +42,14 @@ impl Duty {
         if revision < head.get().max(earlier.newest) {
             return Err(Trouble::OldSnapshot);
         }
-        let rest = off_thread(move || Ok::<_, Trouble>((received.leases()?, received.users()?)));
+        let rest = off_thread(move || Ok::<_, Trouble>((received.leases()?, users_of(&received)?)));
         let (leases, users) = rest.await?;
         self.mirror_leases(leases, Vec::new()).await?;
         self.mirror(Change::End(CopyEnd { attempt, parts, revision, users: Some(users) })).await?;
         self.progress.send_modify(|progress| {
             (progress.received_bytes, progress.copied_bytes) = (0, 0);
             progress.copies += 1;
+            progress.limits.is_scanned = false;
         });
         info!(name = self.begun.name, revision, "copied a snapshot of a connected cluster");
         Ok(())

@@ -4,24 +4,24 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 
 use futures::future::join_all;
 use tokio::{
-    sync::watch,
+    sync::{Mutex, watch},
     time::{Instant, sleep, timeout},
 };
 use tracing::{info, warn};
 
-use super::{Parts, trouble::Trouble};
+use super::{Parts, limits::Limits, renewals::Renewals, trouble::Trouble};
 use crate::{
     auth,
     connection::Rejection as Refused,
     node::{Error, Freshness},
-    source::Source,
+    source::{Link, Source},
     state_machine::{Rejection, View},
 };
 use base::{
     panics::contain,
     proto::{
         command::command::Operation,
-        connect::{ConnectionRemove, Mirror, Recognised, Stage, Standby, mirror::Change},
+        connect::{self, ConnectionRemove, Mirror, Recognised, Stage, Standby, mirror::Change},
     },
     types::Revision,
 };
@@ -46,7 +46,26 @@ pub(super) struct Duty {
     /// As it was when the epoch began, or this member began to lead.
     pub(super) begun: Standby,
     pub(super) source: Source,
+    /// What that was made from.
+    pub(super) given: Arc<connect::Source>,
     pub(super) progress: watch::Sender<Progress>,
+    pub(super) locks: Arc<Locks>,
+}
+
+/// For what both the background work and an order may change.
+#[derive(Default)]
+pub(super) struct Locks {
+    pub(super) notes: Mutex<()>,
+    pub(super) users: Mutex<()>,
+}
+
+/// Resumes the leader's clock when it stops following.
+struct Following<'a>(&'a Parts);
+
+impl Drop for Following<'_> {
+    fn drop(&mut self) {
+        self.0.raft.clock().suspend(false);
+    }
 }
 
 /// What this leader has found out.
@@ -66,6 +85,14 @@ pub(super) struct Progress {
     pub(super) replayed: Option<i64>,
     /// The last one that it is known to have had, which need not be compared again.
     pub(super) confirmed: i64,
+    /// The same, also after the source has fallen out of step.
+    pub(super) common: i64,
+    /// What others have changed at the source since the cutover, as clauses; see `foreign.rs`.
+    pub(super) foreign: Option<String>,
+    pub(super) foreign_users: Option<String>,
+    pub(super) is_examined: bool,
+    pub(super) renewals: Renewals,
+    pub(super) limits: Limits,
     /// The compaction floor and the users that the source has been given.
     pub(super) floor_there: i64,
     pub(super) users_there: Option<auth::table::State>,
@@ -99,7 +126,10 @@ impl Duty {
                     sleep(RETRY).await;
                 }
             }
-            stage if stage.follows() => self.again_and_again(|| self.follow()).await,
+            stage if stage.follows() => {
+                let _following = Following(&self.parts);
+                self.again_and_again(|| self.follow()).await;
+            }
             _ if self.has_prefix() => self.again_and_again(|| self.keep_beside()).await,
             _ => {
                 let replay = self.again_and_again(|| self.replay());
@@ -120,7 +150,12 @@ impl Duty {
                 Trouble::Alarm | Trouble::Disk(_) | Trouble::Snapshot(_) => RETRY_COSTLY,
                 _ => RETRY,
             };
-            self.note(trouble).await;
+            // After a switch the next duty goes on with the link.
+            if self.parts.connections.borrow().standby.epoch == self.begun.epoch
+                && !matches!(trouble, Trouble::Connection(Refused::Changed))
+            {
+                self.note(trouble).await;
+            }
             if was_apart && pause == RETRY_APART {
                 rest(begun, pause).await;
             } else {
@@ -137,6 +172,15 @@ impl Duty {
     /// follow from it; if it can't be noted now, it is found again.
     async fn note(&self, trouble: Trouble) {
         let (name, text) = (&self.begun.name, trouble.to_string());
+        self.parts.raft.clock().suspend(self.begun.stage().follows());
+        // The next link is verified anew.
+        self.source.current().iter().for_each(Link::give_up);
+        if matches!(trouble, Trouble::Apart(_))
+            && !self.begun.stage().follows()
+            && !self.has_prefix()
+        {
+            self.examine().await;
+        }
         self.progress.send_modify(|progress| {
             if progress.trouble != text {
                 warn!(name, reason = text, "a connected cluster is not in step");
@@ -148,7 +192,8 @@ impl Duty {
             }
         });
         if matches!(trouble, Trouble::Apart(_)) && !self.is_apart() {
-            let found = Recognised { apart: text, cluster_id: 0 };
+            let found = Recognised { apart: text, cluster_id: 0, notes: None };
+            let _alone = self.locks.notes.lock().await;
             let _ = self.mirror(Change::Recognised(found)).await;
         }
     }

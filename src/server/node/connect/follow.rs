@@ -12,7 +12,6 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    compare::Verdict,
     duty::{Duty, rest},
     leases,
     trouble::Trouble,
@@ -33,7 +32,7 @@ use base::{
 const LOOK: Duration = Duration::from_millis(500);
 
 /// How far back the source's revisions are remembered.
-pub(super) const LOOKS_KEPT: Duration = Duration::from_secs(60);
+pub(super) const LOOKS_KEPT: Duration = Duration::from_secs(3600);
 
 /// Revisions that are proposed together.
 const REVISIONS_AT_ONCE: usize = 256;
@@ -60,8 +59,8 @@ struct Revisions {
 
 impl Duty {
     pub(super) async fn follow(&self) -> Result<Infallible, Trouble> {
-        let link = self.source.link().await?;
         let (view, standby) = self.now(Freshness::Linearizable).await?;
+        let link = self.source.link_preferring(standby.cluster_id).await?;
         let (ours, there) = (view.keys().revision().get(), link.head().await?);
         drop(view);
         if there.revision < ours {
@@ -70,16 +69,18 @@ impl Duty {
                 "its revision has gone back from {ours} to {theirs}"
             )));
         }
-        if !standby.apart.is_empty() || there.cluster_id != standby.cluster_id {
-            match self.compare(&link, Some(ours)).await? {
-                Verdict::Same => self.recognised(there.cluster_id).await?,
-                Verdict::Unknown => return Err(Trouble::Apart("it is another cluster".to_owned())),
+        if !link.is_verified() {
+            if there.revision > ours {
+                self.parts.raft.clock().suspend(true);
             }
+            Box::pin(self.verify_followed(&link, &there, &standby, ours)).await?;
         }
         self.reach_term(&there).await?;
-        let mut needs_copy = standby.stage() == Stage::Copying || standby.copy.is_some();
+        let mut needs_copy =
+            standby.stage() == Stage::Copying || standby.copy.is_some() || !link.is_verified();
         loop {
             if needs_copy {
+                self.parts.raft.clock().suspend(true);
                 Box::pin(self.copy(&link)).await?;
             }
             let Err(trouble) = tokio::select! {
@@ -87,6 +88,8 @@ impl Duty {
                 ended = self.keep_looking(&link) => ended,
                 ended = self.keep_pulling(&link) => ended,
                 ended = self.keep_comparing(&link) => ended,
+                ended = self.keep_noting(&link) => ended,
+                ended = self.scan_limits() => ended,
             };
             needs_copy = matches!(trouble, Trouble::Gap);
             if !needs_copy {
@@ -105,9 +108,18 @@ impl Duty {
         loop {
             revisions.read(&mut events).await?;
             let mut complete = std::mem::take(&mut revisions.complete);
+            // etcd 3.4 skips a deletion at its compaction floor without an error.
+            if complete.first().is_some_and(|first| first.revision > last + 1) {
+                return Err(Trouble::Gap);
+            }
             if self.has_prefix() {
                 narrow(&mut complete, &self.begun.prefix, &mut last);
             }
+            last = complete.last().map_or(last, |newest| newest.revision);
+            self.note_limits(&complete);
+            let deleted = complete.iter().flat_map(|it| &it.changes).filter(|kv| kv.version == 0);
+            let deleted = deleted.map(|kv| kv.key.clone()).collect();
+            self.fence_unanswered(link, &deleted, last).await?;
             let fitting = complete.iter().take_while(|revision| fits(revision)).count();
             let has_gap = complete.drain(fitting..).next().is_some();
             self.add_leases(link, &mut complete).await?;
@@ -160,16 +172,28 @@ impl Duty {
     /// a word shows here, too.
     async fn keep_looking(&self, link: &Link) -> Result<Infallible, Trouble> {
         loop {
+            link.check_usable()?;
             let (at, there) = (Instant::now(), link.head().await?);
             let revision = there.revision;
             self.note_look(at, revision);
             self.reach_term(&there).await?;
             let floor = self.now(Freshness::Any).await?.0.keys().floor();
-            let floor = link.floor_above(floor.map_or(0, Revision::get).max(1)).await?;
+            let floor = floor.map_or(0, Revision::get).max(self.notes().fence_floor).max(1);
+            let floor = link.floor_above(floor).await?;
             if let Some(floor) = floor.filter(|floor| *floor <= self.head()) {
                 self.mirror(Change::Floor(floor)).await?;
             }
+            let before = self.head();
+            if before >= revision {
+                self.parts.raft.clock().suspend(false);
+            }
             sleep(LOOK).await;
+            // The watch may have skipped a deletion at the floor, with no later revision to show
+            // it.
+            if floor == Some(before + 1) && self.reach(before + 1, LOOK * 10).await.is_err() {
+                return Err(Trouble::Gap);
+            }
+            self.parts.raft.clock().suspend(self.head() < revision);
             if self.head() >= revision {
                 self.untroubled();
                 self.progress.send_modify(|progress| progress.copies = 0);
@@ -187,6 +211,7 @@ impl Duty {
     }
 
     async fn keep_pulling(&self, link: &Link) -> Result<Infallible, Trouble> {
+        self.restore_full_times().await?;
         loop {
             // Not counted for the pause: it is long only when there is a snapshot to receive.
             self.pull_users(link).await?;

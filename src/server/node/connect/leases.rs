@@ -8,20 +8,24 @@ use std::{
 
 use futures::{
     StreamExt, TryStreamExt,
+    future::join_all,
     stream::{self, BoxStream},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{duty::Duty, trouble::Trouble};
 use crate::{
     node::Freshness,
     source::{self, Link},
 };
-use base::proto::{
-    connect::{MirroredLease, MirroredLeases, mirror::Change},
-    etcdserverpb::{
-        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+use base::{
+    proto::{
+        connect::{MirroredLease, MirroredLeases, mirror::Change},
+        etcdserverpb::{
+            LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+        },
     },
+    types::LeaseId,
 };
 
 /// Calls about single leases that are under way at once.
@@ -83,8 +87,59 @@ impl Duty {
     }
 
     pub(super) async fn pull_leases(&self, link: &Link) -> Result<(), Trouble> {
-        let found = self.find_leases(link).await?.0;
-        self.take_leases(found).await
+        let (found, mut ttls) = self.find_leases(link).await?;
+        self.renewals(|seen| seen.retain(|id| found.ids.contains(id)));
+        ttls.retain(|id, _| found.ids.contains(id));
+        self.take_leases(found).await?;
+        let observed = self.observe(link, stream::iter(ttls.clone().into_keys()).boxed()).await?;
+        // An id may have been granted again, for longer.
+        let longer = observed.iter().filter(|(time, _)| time.granted_ttl > ttls[&time.id]);
+        let longer = longer.map(|(time, _)| full(time.id, time.granted_ttl)).collect();
+        self.mirror_leases(longer, Vec::new()).await
+    }
+
+    /// The times of leases at the source, each with whether it has been renewed since the last
+    /// look.
+    async fn observe(
+        &self,
+        link: &Link,
+        ids: BoxStream<'_, i64>,
+    ) -> Result<Vec<(LeaseTimeToLiveResponse, bool)>, source::Error> {
+        let ask = |id| async move {
+            let (asked, time) =
+                (Instant::now(), link.call(LeaseTimeToLiveRequest { id, keys: false }).await?);
+            let time = LeaseTimeToLiveResponse { id, ..time };
+            let is_renewed = self.renewals(|seen| seen.observe(asked, &time));
+            Ok((time, is_renewed))
+        };
+        ids.map(ask).buffer_unordered(CALLS_AT_ONCE).boxed().try_collect().await
+    }
+
+    /// Drops the remaining times that a cutover has left in the table. A standby does not learn of
+    /// renewals, so in a failover every lease gets its full time.
+    pub(super) async fn restore_full_times(&self) -> Result<(), Trouble> {
+        let leases = self.now(Freshness::Any).await?.0.leases()?;
+        let shortened = leases.iter().filter(|lease| lease.remaining_secs.is_some());
+        let put = shortened.map(|lease| full(lease.id.get(), lease.ttl_secs)).collect();
+        self.mirror_leases(put, Vec::new()).await
+    }
+
+    /// Refuses a rollback after which a lease would end early: its id was granted again for longer,
+    /// and the source has the earlier one. One without keys is replaced there.
+    pub(super) async fn refuse_shorter_leases(&self, link: &Link) -> Result<(), Trouble> {
+        let ttls = self.leases_here(Freshness::Any).await?;
+        let there: Vec<_> =
+            times(link, stream::iter(ttls.clone().into_keys()).boxed()).try_collect().await?;
+        for LeaseTimeToLiveResponse { id, granted_ttl, .. } in there {
+            if (1..ttls[&id]).contains(&granted_ttl) && !revoke_if_unused(link, id).await? {
+                return Err(Trouble::Hindered(format!(
+                    "lease {id:016x} has {} s here and {granted_ttl} s at the source, and could end \
+                     early; revoke it, or use --force",
+                    ttls[&id]
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// What differs, and the leases that were here before.
@@ -127,6 +182,7 @@ impl Duty {
             all.insert(time.id, lease);
         }
         found.put = all.into_values().collect();
+        ending.iter().for_each(|id| self.parts.passage.note_renewed(*id));
         Ok((!link.renew(ending).await?.contains(&0)).then_some(found))
     }
 
@@ -165,13 +221,27 @@ impl Duty {
 
     /// `due`: when each lease is to be renewed, which is after a quarter of its time.
     async fn hold_once(&self, due: &mut HashMap<i64, Instant>) -> Result<(), Trouble> {
-        let link = self.source.link().await?;
+        let link = self.verified_link().await?;
         let (now, there) = (Instant::now(), link.leases().await?);
         *due = there.iter().map(|id| (*id, due.get(id).copied().unwrap_or(now))).collect();
         let ids: Vec<i64> = there.iter().copied().filter(|id| due[id] <= now).collect();
+        let asked = stream::iter(ids.clone()).take_until(sleep(ASKING_MAX / 2)).boxed();
+        let observed = self.observe(&link, asked).await?;
+        self.renewals(|seen| {
+            seen.retain(|id| due.contains_key(id));
+            ids.iter().for_each(|id| seen.renewing(*id, None));
+        });
         for (id, ttl) in ids.clone().into_iter().zip(link.renew(ids).await?) {
+            self.renewals(|seen| seen.renewing(id, Some(ttl)));
             due.insert(id, now + Duration::from_secs(ttl.unsigned_abs()) / 4);
         }
+        // The source has promised a forgotten client more time. The next renewal makes up for one
+        // that fails.
+        let renewed = observed
+            .into_iter()
+            .filter_map(|(time, is_renewed)| LeaseId::from_wire(time.id).filter(|_| is_renewed));
+        let renewals: Vec<_> = renewed.map(|id| self.parts.passage.keep_alive(id)).collect();
+        let _ = timeout(HOLD_TURN, join_all(renewals)).await;
         if self.progress.borrow().replayed.is_some() {
             self.push_leases(&link, there).await?;
         }
@@ -190,16 +260,19 @@ impl Duty {
         }
         // No revision that is still to be repeated may name them.
         self.until_replayed(self.head(), HOLD_TURN).await?;
-        let revoke = |id| async move {
-            if !link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
-                return Ok(());
-            }
-            match link.call(LeaseRevokeRequest { id }).await {
-                Err(error) if !error.lacks_lease() => Err(error),
-                Ok(_) | Err(_) => Ok(()),
-            }
-        };
+        let revoke = |id| async move { revoke_if_unused(link, id).await.map(drop) };
         Ok(stream::iter(gone).map(Ok).try_for_each_concurrent(CALLS_AT_ONCE, revoke).await?)
+    }
+}
+
+/// Whether a lease is gone from the source afterwards. It stays if it has keys.
+async fn revoke_if_unused(link: &Link, id: i64) -> Result<bool, source::Error> {
+    if !link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
+        return Ok(false);
+    }
+    match link.call(LeaseRevokeRequest { id }).await {
+        Err(error) if !error.lacks_lease() => Err(error),
+        Ok(_) | Err(_) => Ok(true),
     }
 }
 

@@ -131,6 +131,10 @@ impl Posts {
         Ok(ClustersResponse { clusters, steps, ..ClustersResponse::default() })
     }
 
+    async fn warned(&self, name: &str, steps: Vec<String>, warnings: Vec<String>) -> Done {
+        Ok(ClustersResponse { warnings, ..self.list(name, steps).await? })
+    }
+
     async fn cutover(&self, order: ClustersSwitchRequest) -> Done {
         let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
         let (name, duty) = (&order.name, self.standing(&order.name).await?);
@@ -139,34 +143,67 @@ impl Posts {
         }
         let (report, link) = self.unhindered(&duty).await?;
         let checked = duty.check_cutover(&link, Duration::from_millis(order.quiet_ms)).await?;
+        let warnings = self.completed(report.clone(), "").await?.warnings;
         if order.dry_run {
-            return self.list(name, steps::cutover(&report, &self.client_urls())).await;
+            return self.warned(name, steps::cutover(&report, &self.client_urls()), warnings).await;
         }
         let switched = duty.cut_over(&link, checked).await?;
-        self.list(name, vec![steps::switched(name, Stage::Moved, &switched)]).await
+        self.warned(name, vec![steps::switched(name, Stage::Moved, &switched)], warnings).await
     }
 
     async fn rollback(&self, order: ClustersSwitchRequest) -> Done {
         let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
-        let (name, duty) = (&order.name, self.standing(&order.name).await?);
+        let duty = self.standing(&order.name).await?;
+        let done = Box::pin(self.roll_back(&duty, &order)).await;
+        // The connection may have needed another login for the users that it had to push.
+        match done {
+            Err(_) if self.duty(&order.name).is_some_and(|now| now.given != duty.given) => {
+                Box::pin(self.roll_back(&self.standing(&order.name).await?, &order)).await
+            }
+            done => done,
+        }
+    }
+
+    async fn roll_back(&self, duty: &Duty, order: &ClustersSwitchRequest) -> Done {
+        let ClustersSwitchRequest { ref name, force, dry_run, .. } = *order;
         if duty.begun.stage().follows() {
             return self.list(name, vec![steps::unchanged(name, Stage::Following)]).await;
         }
-        let (report, link) = self.unhindered(&duty).await?;
-        let steps = match duty.has_prefix() {
-            true => steps::give_back(&report, duty.lead(&link).await?),
-            false => duty.check_rollback(&link).await.map(|()| steps::rollback(&report))?,
+        let (report, link) = self.unhindered(duty).await?;
+        let checked = match duty.has_prefix() {
+            true => duty.refuse_conflicts(&link).await,
+            false => duty.check_rollback(&link, force).await.map(|()| None),
         };
-        let warning = Vec::from_iter(duty.term_warning(&link.head().await?));
-        if order.dry_run {
-            return self.list(name, [steps, warning].concat()).await;
+        let mut warnings = Vec::from_iter(match checked {
+            Err(Trouble::Overwrites(what)) if force => {
+                Some(format!("{what}; --force overwrites that"))
+            }
+            checked => checked?,
+        });
+        if report.standby.as_ref().is_some_and(|standby| standby.read_only) {
+            warnings.push(
+                "the standby is read-only again after a rollback; `connect --standby` \
+                 without --read-only ends that"
+                    .to_owned(),
+            );
         }
-        let switched = match duty.has_prefix() {
-            true => duty.give_back(&link).await?,
-            false => duty.roll_back(&link).await?,
+        let mut steps = match duty.has_prefix() {
+            true => steps::give_back(&report, duty.lead(&link).await?),
+            false => steps::rollback(&report),
         };
-        let steps = vec![steps::switched(name, Stage::Following, &switched)];
-        self.list(name, [steps, warning].concat()).await
+        let of_term = duty.term_warning(&link.head().await?);
+        if !dry_run {
+            let switched = match duty.has_prefix() {
+                true => duty.give_back(&link, force).await?,
+                false => {
+                    duty.push_users(&link, force).await?;
+                    duty.roll_back(&link).await?
+                }
+            };
+            steps = vec![steps::switched(name, Stage::Following, &switched)];
+        }
+        steps.extend(of_term);
+        self.warned(name, steps, warnings).await
     }
 
     async fn delete(&self, order: ClustersDeleteRequest) -> Done {
@@ -178,7 +215,13 @@ impl Posts {
         let standby = if is_held { self.unfenced().await? } else { Default::default() };
         let duty = self.duty(name);
         if let Some(duty) = duty.as_ref().filter(|duty| duty.has_prefix() && !order.force)
-            && duty.passed(Passed { version: 0, after: i64::MAX }, DELETION_PATIENCE).await.forwards
+            && duty
+                .passed(
+                    Passed { version: 0, after: i64::MAX, wants_renewals: false },
+                    DELETION_PATIENCE,
+                )
+                .await
+                .forwards
         {
             return Err(Trouble::Forwards(name.clone()));
         }
@@ -192,10 +235,16 @@ impl Posts {
             _ => standby.leaves_raised,
         };
         let steps = steps::delete(name, &standby, leaves_raised);
+        let foreign = duty.as_ref().and_then(|duty| duty.progress.borrow().foreign.clone());
+        let mut warnings =
+            Vec::from_iter(foreign.map(|what| format!("{name} differs from this cluster: {what}")));
         if order.dry_run {
-            return self.list(name, steps).await;
+            return self.warned(name, steps, warnings).await;
         }
-        let compacted = match duty.filter(|_| standby.stage() != Stage::Copying) {
+        if let (Stage::Following, Some(duty)) = (standby.stage(), &duty) {
+            duty.restore_full_times().await?;
+        }
+        let compacted = match duty.as_ref().filter(|_| standby.stage() != Stage::Copying) {
             Some(duty) => duty.may_have_compaction_key().await.then_some(duty),
             None => None,
         };
@@ -203,7 +252,10 @@ impl Posts {
         if let Some(duty) = compacted {
             duty.put_compaction_key().await?;
         }
-        Ok(ClustersResponse { steps, ..ClustersResponse::default() })
+        if let Some(duty) = duty {
+            warnings.extend(duty.remove_own_user().await);
+        }
+        Ok(ClustersResponse { steps, warnings, ..ClustersResponse::default() })
     }
 
     /// Returns once the connection is gone.
@@ -259,9 +311,14 @@ impl Posts {
         post.look().await;
         let report = self.completed(post.told(), "").await?;
         let reason = Some(&report.reason).filter(|reason| !reason.is_empty());
-        match reason.or(report.hindrances.first()) {
+        // A rollback checks those itself.
+        let conflicts = duty.conflicts();
+        match reason.or(report.hindrances.iter().find(|it| !conflicts.contains(it))) {
             Some(hindrance) => Err(Trouble::Hindered(hindrance.clone())),
-            None => Ok((report, duty.source.link().await?)),
+            None if duty.has_prefix() && !duty.begun.stage().follows() => {
+                Ok((report, duty.source.link_to(&self.connections().source_ids()).await?))
+            }
+            None => Ok((report, duty.verified_link().await?)),
         }
     }
 
@@ -299,7 +356,9 @@ async fn may_leave(duty: &Duty, force: bool) -> Result<bool, Trouble> {
         if !apart.is_empty() {
             return Err(Trouble::Apart(apart));
         }
-        duty.reach(duty.source.link().await?.head().await?.revision, CATCH_UP_MAX).await
+        // Fails at once if the source is down.
+        duty.source.link().await?.head().await?;
+        duty.reach(duty.verified_link().await?.head().await?.revision, CATCH_UP_MAX).await
     };
     let level = timeout(CATCH_UP_MAX, level).await;
     match level.unwrap_or_else(|_| Err(duty.behind("this standby", CATCH_UP_MAX))) {
@@ -309,7 +368,12 @@ async fn may_leave(duty: &Duty, force: bool) -> Result<bool, Trouble> {
         Ok(()) => {}
     }
     let after = duty.progress.borrow().revision_ago(IN_USE).unwrap_or(duty.begun.moved_at);
-    match duty.passed(Passed { version: 0, after }, DELETION_PATIENCE).await.revisions.is_empty() {
+    match duty
+        .passed(Passed { version: 0, after, wants_renewals: false }, DELETION_PATIENCE)
+        .await
+        .revisions
+        .is_empty()
+    {
         true => Ok(false),
         false => Err(Trouble::InUse(duty.begun.name.clone())),
     }

@@ -6,7 +6,7 @@ mod reads;
 mod writes;
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -59,6 +59,8 @@ struct Shared {
     /// Shared by all requests that are at the source. Whoever has it alone knows of none.
     at_source: Arc<RwLock<()>>,
     passed: Mutex<VecDeque<i64>>,
+    /// When each lease was last renewed at the source through this member.
+    renewed: Mutex<HashMap<i64, Instant>>,
     /// When a client last wrote a key that only the source keeps.
     forwarded: Mutex<Option<Instant>>,
     rounds: mpsc::Sender<reads::Waiting>,
@@ -96,9 +98,17 @@ impl Passage {
     pub(crate) fn new(parts: Parts) -> (Passage, impl Future<Output = ()> + Send + 'static) {
         let (rounds, inbox) = mpsc::channel(reads::QUEUE_MAX);
         let at_source = Arc::new(RwLock::with_max_readers((), AT_SOURCE_MAX));
-        let (source, passed, forwarded, seen) = Default::default();
-        let passage =
-            Passage(Arc::new(Shared { parts, source, at_source, passed, forwarded, rounds, seen }));
+        let (source, passed, renewed, forwarded, seen) = Default::default();
+        let passage = Passage(Arc::new(Shared {
+            parts,
+            source,
+            at_source,
+            passed,
+            renewed,
+            forwarded,
+            rounds,
+            seen,
+        }));
         (passage.clone(), passage.make_rounds(inbox))
     }
 
@@ -117,7 +127,25 @@ impl Passage {
         Some(PassedReply {
             revisions: passed.iter().copied().filter(|it| *it > asked.after).collect(),
             forwards: lock(&self.0.forwarded).is_some_and(|at| at.elapsed() < IN_USE),
+            renewed: lock(&self.0.renewed)
+                .keys()
+                .copied()
+                .take_while(|_| asked.wants_renewals)
+                .collect(),
+            tells_renewals: true,
         })
+    }
+
+    /// A lease is about to be renewed at the source.
+    pub(super) fn note_renewed(&self, id: i64) {
+        let mut renewed = lock(&self.0.renewed);
+        // Amortised by the growth.
+        if renewed.len() == renewed.capacity() {
+            renewed.retain(|_, at| at.elapsed() < super::follow::LOOKS_KEPT);
+            let kept = renewed.len();
+            renewed.reserve(kept);
+        }
+        renewed.insert(id, Instant::now());
     }
 
     fn note_passed(&self, revision: i64) {
@@ -162,10 +190,16 @@ impl Passage {
             return Ok(None);
         }
         check_follows(&connections.borrow().standby)?;
-        let link = self.source()?.link().await?;
+        let link = self.source_link().await?;
         let _at_source = self.0.at_source.clone().read_owned().await;
         let (epoch, read_only) = (standby.epoch, standby.read_only);
         Ok(is_same().then_some(Way::There(Ticket { link, epoch, read_only, _at_source })))
+    }
+
+    /// Never to another cluster that answers at one of the endpoints.
+    async fn source_link(&self) -> Result<Link, Error> {
+        let ids = self.parts().connections.borrow().source_ids();
+        Ok(self.source()?.link_to(&ids).await?)
     }
 
     fn source(&self) -> Result<Source, Error> {

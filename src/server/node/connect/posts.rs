@@ -51,7 +51,7 @@ pub(super) struct Posts {
 #[derive(Default)]
 struct Manned {
     posts: BTreeMap<String, (Arc<Post>, AbortOnDropHandle<()>)>,
-    duty: Option<(Duty, connect::Source, AbortOnDropHandle<()>)>,
+    duty: Option<(Duty, AbortOnDropHandle<()>)>,
 }
 
 /// Watches over one cluster.
@@ -97,6 +97,11 @@ impl Posts {
     }
 
     fn meter(&self) {
+        let duty = self.manned().duty.as_ref().map(|(duty, _)| duty.clone());
+        METERS
+            .connected
+            .failing
+            .set(duty.is_some_and(|it| !it.progress.borrow().trouble.is_empty()).into());
         for post in self.posts() {
             let report = post.report.borrow().clone();
             let standby = self.standby_report(&report).map(|it| (it.lag, !it.apart.is_empty()));
@@ -146,16 +151,19 @@ impl Posts {
         }
         before.keys().for_each(|name| METERS.connected.forget(name));
         let given = now.named(&now.standby.name).and_then(|it| it.source.as_ref());
-        manned.duty.take_if(|(duty, reached, _)| {
-            duty.begun.epoch != now.standby.epoch || Some(&*reached) != given
-        });
+        manned.duty.take_if(|(duty, _)| Some(&*duty.given) != given);
+        // After a switch, writes need not wait until a new link is verified.
+        let before = manned.duty.take_if(|(duty, _)| duty.begun.epoch != now.standby.epoch);
         if let (None, Some(given)) = (&manned.duty, given)
-            && let Ok(source) = Source::new(given)
+            && let Ok(source) =
+                before.map_or_else(|| Source::new(given), |(duty, _)| Ok(duty.source))
         {
-            let (parts, begun) = (self.parts.clone(), now.standby.clone());
-            let duty = Duty { parts, begun, source, progress: watch::Sender::default() };
+            let (parts, begun, given) =
+                (self.parts.clone(), now.standby.clone(), Arc::new(given.clone()));
+            let (progress, locks) = Default::default();
+            let duty = Duty { parts, begun, source, given, progress, locks };
             let task = AbortOnDropHandle::new(tokio::spawn(duty.clone().run()));
-            manned.duty = Some((duty, given.clone(), task));
+            manned.duty = Some((duty, task));
         }
         manned
     }

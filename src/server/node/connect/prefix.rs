@@ -3,6 +3,7 @@
 //! The standby has those with the source's revisions, and skips the others. After a cutover each
 //! side counts on by itself, and the source is spared the writes until a rollback.
 
+mod conflicts;
 mod rollback;
 
 use std::{collections::BTreeMap, convert::Infallible, time::Duration};
@@ -49,10 +50,26 @@ impl Duty {
     /// After a cutover: takes over the source's users, and compacts whenever the source does, up to
     /// the revision that this cluster had the time before.
     pub(super) async fn keep_beside(&self) -> Result<Infallible, Trouble> {
-        let link = self.source.link().await?;
+        let ids = self.parts.connections.borrow().source_ids();
+        let link = self.source.link_to(&ids).await?;
+        tokio::select! {
+            ended = self.take_users_and_floors(&link) => ended,
+            ended = self.keep_finding_conflicts(&link) => ended,
+        }
+    }
+
+    async fn take_users_and_floors(&self, link: &Link) -> Result<Infallible, Trouble> {
         let (mut floor, mut head_then) = (link.floor_above(1).await?.unwrap_or(1), None);
         loop {
-            self.pull_users(&link).await?;
+            link.check_usable()?;
+            if self.has_same_users(link).await? == Some(false) {
+                if self.has_older_users(link).await? {
+                    let why =
+                        "the source has gone back to older users and roles, which are not copied";
+                    return Err(Trouble::Hindered(why.to_owned()));
+                }
+                self.copy_users(link).await?;
+            }
             if let Some(higher) = link.floor_above(floor).await? {
                 floor = higher;
                 if let Some(revision) = head_then.replace(self.head()) {
@@ -68,8 +85,9 @@ impl Duty {
         }
     }
 
-    /// HashKV covers all keys, so those with the prefix are read from both sides.
-    pub(super) async fn compare_prefix(&self, link: &Link, at: i64) -> Result<Verdict, Trouble> {
+    /// Reads the keys that this cluster holds from both sides, where HashKV is of no use: with a
+    /// prefix, or different compactions.
+    pub(super) async fn compare_keys(&self, link: &Link, at: i64) -> Result<Verdict, Trouble> {
         let page = RangeRequest { limit: PAGE_KEYS, ..RangeRequest::default() };
         let asked = Comparison { page, revision_here: at, revision_there: at, alike_until: at };
         match self.differing(link, asked).await?.as_deref() {
@@ -88,7 +106,10 @@ impl Duty {
         link: &Link,
         asked: Comparison,
     ) -> Result<Option<Vec<Bytes>>, Trouble> {
-        let (key, range_end) = bounds(&self.begun.prefix);
+        let (key, range_end) = match self.has_prefix() {
+            true => bounds(&self.begun.prefix),
+            false => ("\0".into(), "\0".into()),
+        };
         let (mut page, mut found) = (RangeRequest { key, range_end, ..asked.page }, Vec::new());
         loop {
             let at = |revision| RangeRequest { revision, serializable: true, ..page.clone() };
@@ -105,6 +126,8 @@ impl Duty {
                 false => here == there,
             } && here.mod_revision <= asked.alike_until;
             match compare_pages([here, there], is_alike, &mut found) {
+                // With values, only whether any differs is of interest.
+                Some(_) if !page.keys_only && !found.is_empty() => return Ok(Some(found)),
                 Some(last) => page.key = [&last[..], &[0]].concat().into(),
                 None => return Ok(Some(found)),
             }

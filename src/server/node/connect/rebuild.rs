@@ -2,6 +2,7 @@
 //!
 //! etcd's API can't replace its data, so that is left to a program of the operator's. This gives it
 //! a snapshot; the replay then recognises the source by its hash, as after a restore by hand.
+//! The program runs only if the source is proved to hold nothing that this cluster lacks.
 
 use std::{
     fs,
@@ -64,7 +65,8 @@ impl Duty {
         while connections.wait_for(|now| !now.standby.apart.is_empty()).await.is_ok() {
             sleep(SETTLE).await;
             let (name, reason) = (&self.begun.name, connections.borrow().standby.apart.clone());
-            if reason.is_empty() {
+            let has_more = self.progress.borrow().foreign.is_some();
+            if reason.is_empty() || has_more || self.examine().await.is_some() {
                 continue;
             }
             warn!(name, reason, "having a connected cluster built anew");
@@ -94,7 +96,11 @@ impl Duty {
         command.arg(&file).env("ORRERY_SOURCE", &self.begun.name).env("ORRERY_REASON", reason);
         command.env("ORRERY_SOURCE_ENDPOINTS", urls.join(","));
         let outcome = match self.parts.saver.save_as(file.clone()).await {
-            Ok(()) => run(command, dir).await,
+            // Saving may have taken minutes.
+            Ok(()) => match self.examine().await {
+                None => run(command, dir).await,
+                Some(loss) => Err(io::Error::other(loss)),
+            },
             Err(error) => Err(io::Error::other(error.to_string())),
         };
         let _ = fs::remove_file(file);

@@ -1,6 +1,7 @@
 //! Keeping the source in step after a cutover: each revision here is one transaction there, and so
 //! gets the same number.
 
+mod oversized;
 mod pace;
 mod txns;
 
@@ -10,10 +11,11 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-pub(super) use txns::changed_at;
+pub(super) use pace::{CHAIN_MAX, ROUND_MAX};
+pub(super) use txns::{changed_at, count_of};
 
-use self::{pace::Pace, txns::count_of};
-use super::{compare::Verdict, duty::Duty, leases, trouble::Trouble};
+use self::pace::Pace;
+use super::{duty::Duty, leases, trouble::Trouble};
 use crate::{
     node::Freshness,
     source::{self, Link},
@@ -47,30 +49,24 @@ struct Sent {
 
 impl Duty {
     pub(super) async fn replay(&self) -> Result<Infallible, Trouble> {
-        let link = self.source.link().await?;
+        let id = self.parts.connections.borrow().standby.cluster_id;
+        let link = self.source.link_preferring(id).await?;
         let there = link.head().await?;
         // After the source's revision: another leader may have repeated more than is applied here.
         let (view, standby) = self.now(Freshness::Linearizable).await?;
         check_level(&view, there.revision)?;
         drop(view);
-        let is_doubted = !standby.apart.is_empty() || there.cluster_id != standby.cluster_id;
-        let is_known =
-            [standby.moved_at, self.progress.borrow().confirmed].contains(&there.revision);
-        if is_doubted || !is_known {
-            self.push_floor(&link, there.revision).await?;
-            if self.compare(&link, Some(there.revision)).await? == Verdict::Unknown {
-                return Err(Trouble::Uncompared);
-            }
+        if !link.is_verified() || there.revision != standby.moved_at {
+            Box::pin(self.verify_replayed(&link, &there, &standby)).await?;
         }
-        if is_doubted {
-            self.recognised(there.cluster_id).await?;
-        }
+        self.progress.send_modify(|it| (it.foreign, it.is_examined) = (None, false));
         self.note_replayed(there.revision);
         self.untroubled();
         tokio::select! {
             ended = self.repeat(&link, there.revision) => ended,
             ended = self.keep_pushing(&link) => ended,
             ended = self.keep_comparing(&link) => ended,
+            ended = self.keep_noting(&link) => ended,
         }
     }
 
@@ -91,6 +87,7 @@ impl Duty {
             check_level(&view, done)?;
             let round =
                 off_thread(move || ahead_if(true, || txns::after(&view, done, pace))).await?;
+            self.fence_unanswered(link, &round.deleted, done).await?;
             let asked = round.chains.len();
             let calls = round
                 .chains
@@ -99,9 +96,10 @@ impl Duty {
             let sent = Sent::of(join_all(calls).await, done)?;
             done += count_of(sent.made);
             match sent.too_much {
-                Some(error) if asked == 1 => {
-                    let revision = done + 1;
-                    return Err(Trouble::Apart(format!("it refuses revision {revision}: {error}")));
+                Some(_) if asked == 1 => {
+                    self.grant_named(link, round.leases).await?;
+                    Box::pin(self.repeat_oversized(link, done + 1)).await?;
+                    (done, pace) = (done + 1, Pace::default());
                 }
                 Some(_) => pace.refused(asked),
                 None if sent.lacks_lease => self.grant_named(link, round.leases).await?,
@@ -112,7 +110,9 @@ impl Duty {
     }
 
     fn note_replayed(&self, revision: i64) {
-        self.progress.send_modify(|now| (now.replayed, now.confirmed) = (Some(revision), revision));
+        self.progress.send_modify(|now| {
+            (now.replayed, now.confirmed, now.common) = (Some(revision), revision, revision)
+        });
     }
 
     async fn grant_named(&self, link: &Link, ids: BTreeSet<LeaseId>) -> Result<(), Trouble> {
@@ -128,14 +128,17 @@ impl Duty {
     /// Gives the source what is no revision, and looks whether it has made some of its own.
     async fn keep_pushing(&self, link: &Link) -> Result<Infallible, Trouble> {
         loop {
+            link.check_usable()?;
             let (at, revision) = (Instant::now(), link.head().await?.revision);
             self.note_look(at, revision);
             let (view, _) = self.now(Freshness::Linearizable).await?;
             check_level(&view, revision)?;
             drop(view);
-            self.push_floor(link, revision).await?;
+            // Never beyond the replay: the history shows what others have written.
+            let confirmed = self.progress.borrow().confirmed;
+            self.push_floor(link, confirmed).await?;
             // Revisions go on without them. A rollback tries again, and tells why not.
-            if let Err(trouble) = self.push_users(link).await {
+            if let Err(trouble) = self.push_users(link, false).await {
                 debug!(%trouble, "cannot give a connected cluster the users");
             }
             sleep(LOOK).await;
@@ -200,7 +203,7 @@ impl Sent {
         for answer in answers {
             match answer {
                 Err(error) if error.lacks_lease() => sent.lacks_lease = true,
-                Err(error) if error.says("too many operations") || error.says("large") => {
+                Err(error) if error.exceeds_limits() => {
                     sent.too_much = Some(error);
                 }
                 Err(error) => return Err(error.into()),

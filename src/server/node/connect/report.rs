@@ -1,13 +1,71 @@
 //! What the report of a connected cluster says of this one.
 
+use std::time::Duration;
+
 use super::{
+    duty::Duty,
     hindrances::{self, Here},
     orders::steps,
     posts::Posts,
     trouble::Trouble,
 };
-use crate::{connection::Rejection, node::Freshness, state_machine, storage::free_bytes};
-use base::proto::connect::{ClusterReport, Stage, StandbyReport};
+use crate::{
+    connection::Rejection,
+    node::Freshness,
+    state_machine::{self, COMPACTION_KEY, View},
+    storage::free_bytes,
+};
+use base::proto::connect::{ClusterReport, Stage, Standby, StandbyReport};
+
+/// For how long a renewal at the source is reported after a cutover.
+const RENEWALS_SHOWN: Duration = Duration::from_secs(600);
+
+const UNEXAMINED: &str = "it has not been checked for writes of clients yet";
+
+impl Duty {
+    /// What others have changed at the source, and a rollback overwrites only with `--force`.
+    pub(super) fn conflicts(&self) -> Vec<String> {
+        let progress = self.progress.borrow();
+        let all =
+            progress.foreign.iter().filter(|_| self.has_prefix()).chain(&progress.foreign_users);
+        all.map(|what| Trouble::Overwrites(what.clone()).to_string()).collect()
+    }
+
+    /// Adds the hindrances and warnings that this leader's work has found.
+    fn add_findings(
+        &self,
+        report: &mut ClusterReport,
+        view: &View,
+        standby: &Standby,
+    ) -> Result<(), Trouble> {
+        let (name, keys, follows) = (&standby.name, view.keys(), standby.stage().follows());
+        if !standby.apart.is_empty() {
+            let progress = self.progress.borrow();
+            let loss =
+                progress.foreign.clone().or((!progress.is_examined).then(|| UNEXAMINED.into()));
+            let failed = progress
+                .not_rebuilt
+                .iter()
+                .map(|why| format!("--rebuild-source-with has failed: {why}"));
+            report.hindrances.splice(..0, [steps::apart(standby, loss)].into_iter().chain(failed));
+        } else if follows {
+            report.hindrances.extend(self.large_values(keys)?);
+            report.warnings.extend(self.limits_warning());
+        }
+        report.hindrances.extend(self.conflicts());
+        let is_compacted_there = keys
+            .floor()
+            .is_some_and(|it| it.get() > 0 && (follows || it.get() <= standby.moved_at));
+        let has_api_server = keys.before(COMPACTION_KEY, keys.revision().next())?.is_some();
+        if is_compacted_there && !has_api_server && !self.parts.compacts && !self.has_prefix() {
+            report.warnings.push(format!(
+                "{name} has been compacted; unless a client does that, this cluster needs \
+                 --auto-compaction-retention, or keeps all history after the cutover"
+            ));
+        }
+        Ok(())
+    }
+}
 
 impl Posts {
     /// Adds the standby, and what hinders a move of the keys with a prefix, or of all.
@@ -34,11 +92,13 @@ impl Posts {
             here.quota_bytes = quota_bytes.filter(|_| prefix.is_empty());
         }
         report.hindrances = hindrances::find(&report, &here);
-        if standby.name == report.name && !standby.apart.is_empty() {
-            let duty = self.duty(&report.name);
-            let failed = duty.and_then(|duty| duty.progress.borrow().not_rebuilt.clone());
-            let failed = failed.map(|why| format!("--rebuild-source-with has failed: {why}"));
-            report.hindrances.splice(..0, [steps::apart(&standby)].into_iter().chain(failed));
+        report.warnings.clear();
+        if let Some(duty) = self.duty(&report.name) {
+            duty.add_findings(&mut report, &view, &standby)?;
+            if standby.stage() == Stage::Moved {
+                let renewed = duty.renewals(|seen| seen.within(RENEWALS_SHOWN));
+                report.warnings.extend(duty.renewals_sentence(renewed).await?);
+            }
         }
         Ok(report)
     }

@@ -25,6 +25,9 @@ use base::{
 /// Bytes of revisions that are read at once.
 const READ_BYTES: usize = 4 << 20;
 
+/// How long a cutover waits until the source has been observed for `--quiet-for`.
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(60);
+
 /// Keys that are named.
 const NAMED_MAX: usize = 3;
 
@@ -38,6 +41,8 @@ pub(super) struct Known {
     pub(super) silent: Option<String>,
     /// Whether clients have lately written keys that only the source keeps.
     pub(super) forwards: bool,
+    /// Leases that were renewed; `None` unless all that have answered tell.
+    pub(super) renewed: Option<HashSet<i64>>,
 }
 
 /// Revisions of strangers.
@@ -51,7 +56,16 @@ struct Strangers {
 impl Duty {
     /// The source's revision some time ago. Waits until it has been looked at for so long.
     pub(super) async fn revision_ago(&self, time: Duration) -> Result<i64, Trouble> {
-        let time = time.min(LOOKS_KEPT);
+        let observed =
+            self.progress.borrow().looks.front().map_or(Duration::ZERO, |(at, _)| at.elapsed());
+        if time > LOOKS_KEPT {
+            return Err(Trouble::Unobserved("it may be an hour at most".to_owned()));
+        }
+        if time > observed + QUIET_WAIT_MAX {
+            let why =
+                format!("this leader has followed the source for only {} s", observed.as_secs());
+            return Err(Trouble::Unobserved(why));
+        }
         let mut progress = self.progress.subscribe();
         let found = async {
             loop {
@@ -62,7 +76,7 @@ impl Duty {
                 let _ = progress.changed().await;
             }
         };
-        let limit = time + Duration::from_secs(5);
+        let limit = time.min(QUIET_WAIT_MAX) + Duration::from_secs(5);
         timeout(limit, found).await.map_err(|_| self.behind("this standby", limit))
     }
 
@@ -79,17 +93,41 @@ impl Duty {
             }
         };
         let asking: Vec<_> = rows.iter().map(|row| ask(MemberId(row.member.id))).collect();
-        let mut known = Known { revisions: HashSet::new(), silent: None, forwards: false };
+        let mut known = Known {
+            revisions: HashSet::new(),
+            silent: None,
+            forwards: false,
+            renewed: Some(HashSet::new()),
+        };
         for (row, answer) in rows.iter().zip(join_all(asking).await) {
             match answer {
                 Some(answer) => {
                     known.revisions.extend(answer.revisions);
                     known.forwards |= answer.forwards;
+                    known.renewed.take_if(|_| !answer.tells_renewals);
+                    known.renewed.iter_mut().for_each(|all| all.extend(&answer.renewed));
                 }
                 None => known.silent = Some(row.member.name.clone()),
             }
         }
         known
+    }
+
+    /// Refuses if a revision after `after` is not known, and can no longer be examined. A short
+    /// `quiet` is meant to find clients that write all the time, whom later revisions show too.
+    pub(super) async fn refuse_compacted(
+        &self,
+        after: i64,
+        known: &Known,
+        quiet: Duration,
+    ) -> Result<(), Trouble> {
+        let floor = self.now(Freshness::Any).await?.0.keys().floor().map_or(0, Revision::get);
+        match (after + 1..=floor).find(|it| !known.revisions.contains(it)) {
+            Some(revision) if quiet > QUIET_WAIT_MAX => Err(Trouble::Unobserved(format!(
+                "revision {revision} did not come through this cluster, and has been compacted"
+            ))),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Refuses if a revision after `after`, up to `last`, is neither known nor the end of a lease.

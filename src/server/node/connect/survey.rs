@@ -47,7 +47,11 @@ pub(super) async fn look(
     mut report: ClusterReport,
 ) -> ClusterReport {
     let looked = match source {
-        Ok(source) => fill(source, &mut report).await,
+        Ok(source) => match fill(source, &mut report).await {
+            // The link may have been closed while it was idle.
+            Err(source::Error::Unsent(_)) => fill(source, &mut report).await,
+            filled => filled,
+        },
         Err(error) => Err(error.clone()),
     };
     let now = seconds_now();
@@ -69,6 +73,16 @@ async fn fill(source: &Source, report: &mut ClusterReport) -> Result<(), source:
     let statuses = source.links().iter().map(|it| it.call_within(StatusRequest {}, STATUS_TIMEOUT));
     let (link, statuses) = tokio::join!(source.link(), join_all(statuses.collect::<Vec<_>>()));
     let link = link?;
+    let answered = source.links().iter().zip(&statuses);
+    let mut clusters: Vec<_> = answered
+        .filter_map(|(at, it)| Some((it.as_ref().ok()?.header?.cluster_id, at.url())))
+        .collect();
+    clusters.dedup_by_key(|(id, _)| *id);
+    if let [(one, here), (other, there), ..] = clusters[..] {
+        return Err(source::Error::Invalid(format!(
+            "the endpoints belong to different clusters: {here} to {one:x}, and {there} to {other:x}"
+        )));
+    }
     // Of the calls that are for root, this one costs nothing and does not go through the log.
     let (listed, hashed) = tokio::join!(
         link.call(MemberListRequest { linearizable: false }),

@@ -77,18 +77,24 @@ impl Duty {
         if self.has_same_users(link).await? != Some(true) {
             self.copy_users(link).await?;
         }
+        self.refuse_large_values().await?;
         let after = self.revision_ago(quiet).await?;
         let last = self.head();
-        let known = self.passed(Passed { version: 0, after }, DRAIN_MAX).await;
+        let known =
+            self.passed(Passed { version: 0, after, wants_renewals: false }, DRAIN_MAX).await;
         let leases = link.leases().await?.into_iter().collect();
+        self.refuse_compacted(after, &known, quiet).await?;
         self.refuse_strangers((after, last), known, leases).await?;
+        self.refuse_renewals(quiet).await?;
         Ok(last)
     }
 
     /// `checked` is what [`Duty::check_cutover`] has returned.
     pub(super) async fn cut_over(&self, link: &Link, checked: i64) -> Result<Switched, Trouble> {
         let level = |version| async move {
-            let known = self.passed(Passed { version, after: checked }, DRAIN_MAX).await;
+            let known = self
+                .passed(Passed { version, after: checked, wants_renewals: false }, DRAIN_MAX)
+                .await;
             let (last, leases) = loop {
                 let before = link.head().await?.revision;
                 let leases = self.find_last_leases(link, known.silent.is_none()).await?;
@@ -114,10 +120,14 @@ impl Duty {
     }
 
     /// Whether a rollback could happen now.
-    pub(super) async fn check_rollback(&self, link: &Link) -> Result<(), Trouble> {
+    pub(super) async fn check_rollback(&self, link: &Link, force: bool) -> Result<(), Trouble> {
         self.until_replayed(self.head(), CATCH_UP_MAX).await?;
-        self.push_users(link).await?;
-        self.require_same(link).await
+        if !force {
+            self.refuse_shorter_leases(link).await?;
+        }
+        self.require_same(link).await?;
+        // Last, since `force` passes over its refusal.
+        self.push_users(link, false).await
     }
 
     pub(super) async fn roll_back(&self, link: &Link) -> Result<Switched, Trouble> {
@@ -167,7 +177,8 @@ impl Duty {
     async fn require_same(&self, link: &Link) -> Result<(), Trouble> {
         for _ in 0..COMPARISONS_MAX {
             if !self.begun.stage().follows() {
-                self.push_floor(link, link.head().await?.revision).await?;
+                let confirmed = self.progress.borrow().confirmed;
+                self.push_floor(link, confirmed).await?;
             }
             if self.compare(link, None).await? == Verdict::Same {
                 return Ok(());

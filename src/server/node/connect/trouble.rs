@@ -42,8 +42,12 @@ pub(super) enum Trouble {
     UsersUntold,
     #[error("{0}")]
     Hindered(String),
-    #[error("{0}")]
+    #[error("{0}; if those clients have been moved, try again after --quiet-for")]
     Strangers(String),
+    #[error("--quiet-for cannot be verified: {0}")]
+    Unobserved(String),
+    #[error("{0}; a rollback would overwrite that, and needs --force")]
+    Overwrites(String),
     #[error(
         "member {0} of this cluster does not answer, so it is not known what was written through it"
     )]

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use super::{duty::Duty, trouble::Trouble};
 use crate::{
     auth::{self, ROOT},
+    exchange::Received,
     node::Freshness,
-    source::{self, Link},
+    source::{self, Link, OWN_USER},
     storage::off_thread,
 };
 use base::proto::{
     authpb::{Role, User},
-    connect::mirror::Change,
+    connect::{MirroredUsers, PushedUsers, mirror::Change},
     etcdserverpb::{
         AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
         AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
@@ -42,6 +43,19 @@ impl Duty {
         Ok(if has_same && has_any { None } else { Some(has_same) })
     }
 
+    /// Whether the source lacks changes of users that this cluster has, as far as that can be told.
+    pub(super) async fn has_older_users(&self, link: &Link) -> Result<bool, Trouble> {
+        let here = self.now(Freshness::Any).await?.0.auth()?;
+        match link.call(AuthStatusRequest {}).await {
+            Err(error) if error.is_unimplemented() => Ok(self.has_new_log(link).await?
+                == Some(true)
+                && self.has_same_users(link).await? == Some(false)),
+            // Enabling authentication makes no revision; disabling it does.
+            status => Ok(status
+                .map(|it| (it.auth_revision.max(1), it.enabled) < (here.revision, here.enabled))?),
+        }
+    }
+
     pub(super) async fn pull_users(&self, link: &Link) -> Result<(), Trouble> {
         match self.has_same_users(link).await? {
             Some(false) => self.copy_users(link).await,
@@ -52,40 +66,85 @@ impl Duty {
     pub(super) async fn copy_users(&self, link: &Link) -> Result<(), Trouble> {
         let received = self.receive(link).await?;
         self.progress.send_modify(|progress| progress.received_bytes = 0);
-        let users = off_thread(move || received.users()).await?;
+        let users = off_thread(move || users_of(&received)).await?;
         Ok(self.mirror(Change::Users(users)).await?)
     }
 
     /// Whether the source has been given users as they are here.
     pub(super) fn are_pushed(&self, here: auth::table::State) -> bool {
-        match self.progress.borrow().users_there {
-            Some(there) => there == here,
-            None => here.revision == self.begun.moved_at_auth,
-        }
+        self.progress.borrow().users_there == Some(here)
     }
 
-    /// Gives the source the users and roles of this cluster, if they have changed.
-    pub(super) async fn push_users(&self, link: &Link) -> Result<(), Trouble> {
+    /// Gives the source the users and roles of this cluster, unless its auth revision shows that it
+    /// has them. What others have changed there is overwritten only with `force`.
+    pub(super) async fn push_users(&self, link: &Link, force: bool) -> Result<(), Trouble> {
+        let _alone = self.locks.users.lock().await;
         let (view, _) = self.now(Freshness::Any).await?;
         let (here, users, roles) = (view.auth()?, view.users()?, view.roles()?);
         drop(view);
-        let was_enabled = match link.call(AuthStatusRequest {}).await {
-            Err(error) if error.is_unimplemented() && self.are_pushed(here) => return Ok(()),
-            Err(error) if error.is_unimplemented() => return Err(Trouble::UsersUntold),
-            status => status?.enabled,
-        };
-        if was_enabled && !here.enabled {
-            link.call(AuthDisableRequest {}).await?;
+        match link.call(AuthStatusRequest {}).await {
+            Err(error) if error.is_unimplemented() => {
+                let is_same = here.revision == self.begun.moved_at_auth
+                    && (self.are_pushed(here) || has_same_rights(link, users, roles).await?);
+                if !is_same {
+                    return Err(Trouble::UsersUntold);
+                }
+            }
+            status => {
+                let status = status?;
+                let there =
+                    auth::table::State { enabled: status.enabled, revision: status.auth_revision };
+                Box::pin(self.push_changes(link, [here, there], (users, roles), force)).await?;
+            }
         }
-        if !self.are_pushed(here) {
-            push_all(link, users, roles).await?;
-        }
-        if here.enabled && !was_enabled {
-            link.call(AuthEnableRequest {}).await?;
-        }
-        self.progress.send_modify(|progress| progress.users_there = Some(here));
+        self.progress.send_modify(|it| (it.users_there, it.foreign_users) = (Some(here), None));
         Ok(())
     }
+
+    async fn push_changes(
+        &self,
+        link: &Link,
+        [here, there]: [auth::table::State; 2],
+        (mut users, roles): (Vec<User>, Vec<Role>),
+        force: bool,
+    ) -> Result<(), Trouble> {
+        let (epoch, moved_at) = (self.begun.epoch, self.begun.moved_at_auth.max(1));
+        let mut now =
+            PushedUsers { epoch, here: here.revision.max(1), there: there.revision.max(1) };
+        let pushed = self.notes().users.filter(|pushed| pushed.epoch == epoch);
+        if !force && pushed.is_some_and(|pushed| now.there > pushed.there) {
+            let why =
+                format!("users or roles were changed at {} after the cutover", self.begun.name);
+            self.progress.send_modify(|progress| progress.foreign_users = Some(why.clone()));
+            return Err(Trouble::Overwrites(why));
+        }
+        let is_changed =
+            now != pushed.unwrap_or(PushedUsers { epoch, here: moved_at, there: moved_at });
+        if is_changed || here.enabled != there.enabled {
+            if here.enabled {
+                self.secure_login(link, there.enabled, &users).await?;
+            }
+            // A successor must not take an unfinished push for somebody else's changes.
+            self.change_notes(|notes| notes.users = None).await?;
+            if there.enabled && !here.enabled {
+                link.call(AuthDisableRequest {}).await?;
+            }
+            users.retain(|user| user.name != OWN_USER);
+            push_all(link, self.own_user().into_iter().chain(users).collect(), roles).await?;
+            if here.enabled && !there.enabled {
+                link.call(AuthEnableRequest {}).await?;
+            }
+            now.there = link.call(AuthStatusRequest {}).await?.auth_revision.max(1);
+        }
+        self.change_notes(|notes| notes.users = Some(now)).await
+    }
+}
+
+/// Those of a snapshot, without the connection's own.
+pub(super) fn users_of(snapshot: &Received) -> Result<MirroredUsers, Trouble> {
+    let mut all = snapshot.users()?;
+    all.users.retain(|user| user.name != OWN_USER);
+    Ok(all)
 }
 
 async fn has_same_rights(
@@ -159,19 +218,29 @@ async fn push_permissions(link: &Link, name: String, role: Role) -> Result<(), s
 }
 
 async fn push_user(link: &Link, user: User, is_there: bool) -> Result<(), source::Error> {
-    let (name, hashed_password) = (text(&user.name), STANDARD.encode(&user.password));
+    let name = text(&user.name);
     if !is_there {
-        let (name, options, password) = (name.clone(), user.options, String::new());
-        link.call(AuthUserAddRequest { name, password, options, hashed_password }).await?;
-    } else if !auth::has_no_password(&user) {
-        let (name, password) = (name.clone(), String::new());
-        link.call(AuthUserChangePasswordRequest { name, password, hashed_password }).await?;
+        // etcd ignores a hash here, and would take the empty password.
+        let (name, password) = (name.clone(), format!("{:032x}", rand::random::<u128>()));
+        link.call(AuthUserAddRequest {
+            name,
+            password,
+            options: user.options,
+            ..Default::default()
+        })
+        .await?;
     }
     let there = link.call(AuthUserGetRequest { name: name.clone() }).await?.roles;
     for role in user.roles.clone() {
         if !there.contains(&role) {
             link.call(AuthUserGrantRoleRequest { user: name.clone(), role }).await?;
         }
+    }
+    // After the roles, so that the connection's own user never logs in without them.
+    if !auth::has_no_password(&user) {
+        let (name, hashed_password) = (name.clone(), STANDARD.encode(&user.password));
+        link.call(AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
+            .await?;
     }
     for role in there {
         if !user.roles.contains(&role) {

@@ -35,6 +35,13 @@ impl Care {
         let (mut uptime_ms, earliest_ms) = (0, newest.as_ref().map_or(0, |it| it.begun_ms + 1));
         if let Some(line) = newest {
             let end = match line.end().await {
+                // An earlier attempt has got no further than its first object.
+                Ok(None) if self.0.backup.borrow().loss.is_none() && line.is_empty().await? => {
+                    return Ok((
+                        line,
+                        End { mark: self.marked_snapshot()?.1, entry: None, uptime_ms },
+                    ));
+                }
                 Err(error @ Error::Unreachable(_)) => return Err(error),
                 end => {
                     end.inspect_err(|error| warn!(%error, "the backup begins anew")).ok().flatten()

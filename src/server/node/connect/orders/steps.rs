@@ -55,10 +55,13 @@ pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
     vec![
         "Let writes wait.".to_owned(),
         format!("Give {name} the last revision, {revision} or later, and the leases."),
-        format!(
-            "Pass the writes on to {}, and follow as its standby.",
-            report.endpoints.join(", ")
-        ),
+        match report.standby.as_ref().is_some_and(|standby| standby.read_only) {
+            true => format!("Follow {name} as its read-only standby, and refuse writes."),
+            false => format!(
+                "Pass the writes on to {}, and follow as its standby.",
+                report.endpoints.join(", ")
+            ),
+        },
     ]
 }
 
@@ -108,13 +111,19 @@ pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<Stri
     here.into_iter().chain([format!("Forget {name}, which keeps its data.")]).collect()
 }
 
-/// Why there can be no switch, and what helps.
-pub(in crate::node::connect) fn apart(standby: &Standby) -> String {
+/// Why there can be no switch, and what helps. `loss` is what only the source may have.
+pub(in crate::node::connect) fn apart(standby: &Standby, loss: Option<String>) -> String {
     let Standby { name, apart, .. } = standby;
+    let first =
+        loss.map_or(String::new(), |loss| format!("{loss}; save what must be kept, and then "));
     match standby.stage().follows() {
-        true => format!("{name} is no longer followed, and the copy is kept as it was: {apart}"),
+        true => format!(
+            "{name} is no longer followed, and the copy is kept as it was: {apart}; `delete \
+             --force` makes the copy a cluster of its own, and only an empty Orrery can follow \
+             {name} as it is now"
+        ),
         false => format!(
-            "{name} is out of step ({apart}); restore its members from a snapshot of this \
+            "{name} is out of step ({apart}); {first}restore its members from a snapshot of this \
              cluster, and it is taken up again"
         ),
     }

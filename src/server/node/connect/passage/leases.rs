@@ -25,6 +25,7 @@ impl Passage {
             }
             // A stream does not log in again by itself.
             link.head().await?;
+            self.note_renewed(id.get());
             Ok(link.renew(vec![id.get()]).await?.pop().filter(|ttl| *ttl > 0))
         };
         self.ask(|| self.parts().leases.keep_alive(id), there, Option::or).await

@@ -213,9 +213,9 @@ impl Passage {
     pub(super) async fn link(&self, deadline: Instant) -> Result<Link, Error> {
         loop {
             check_follows(&self.parts().connections.borrow().standby)?;
-            match self.source()?.link().await {
-                Err(_) if Instant::now() + RETRY < deadline => sleep(RETRY).await,
-                link => return Ok(link?),
+            match self.source_link().await {
+                Err(Error::Source(_)) if Instant::now() + RETRY < deadline => sleep(RETRY).await,
+                link => return link,
             }
         }
     }

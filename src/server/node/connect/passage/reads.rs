@@ -89,7 +89,7 @@ impl Passage {
         let (deadline, mut failure) = (self.deadline(), Error::Timeout);
         loop {
             let asked = Instant::now();
-            let head = async { Ok(self.source()?.link().await?.head().await?) };
+            let head = async { Ok(self.source_link().await?.head().await?) };
             match timeout_at(deadline, head).await {
                 Ok(Ok(head)) => {
                     let mut seen = lock(&self.0.seen);

@@ -139,7 +139,7 @@ impl Passage {
     async fn wait_for_replay(&self, compaction: &CompactionRequest) {
         let is_in_step = self.parts().connections.borrow().standby.apart.is_empty();
         let replayed = async {
-            while self.source()?.link().await?.head().await?.revision < compaction.revision {
+            while self.source_link().await?.head().await?.revision < compaction.revision {
                 sleep(RETRY).await;
             }
             Ok::<_, Error>(())

@@ -25,7 +25,8 @@ use crate::{
 use base::proto::{
     connect::Stage,
     etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        compare::CompareResult, request_op::Request,
     },
 };
 
@@ -64,10 +65,38 @@ impl Duty {
         }
     }
 
+    /// Whether the source was being given the prefix at a revision, by the rollback that began this
+    /// epoch. The two sides differ then, and the mark proves that it is the same cluster.
+    pub(in crate::node::connect) async fn is_rolling_back_at(
+        &self,
+        link: &Link,
+        revision: i64,
+    ) -> Result<bool, Trouble> {
+        match link.call(RangeRequest { key: MARK.into(), revision, ..Default::default() }).await {
+            Err(error) if error.is_compacted() => Ok(false),
+            mark => Ok(mark?.kvs.iter().any(|kv| kv.mod_revision == self.begun.moved_at)),
+        }
+    }
+
+    /// The keys that differ from the source's at a revision, or were changed after `alike_until`.
+    pub(super) async fn to_write_back(
+        &self,
+        link: &Link,
+        revision_there: i64,
+        alike_until: i64,
+    ) -> Result<Vec<Bytes>, Trouble> {
+        let page = RangeRequest { limit: PAGE_KEYS, keys_only: true, ..Default::default() };
+        let asked = Comparison { page, revision_here: self.head(), revision_there, alike_until };
+        self.differing(link, asked).await?.ok_or(Trouble::Uncompared)
+    }
+
+    /// With `force`, also over keys that others have written there.
     pub(in crate::node::connect) async fn give_back(
         &self,
         link: &Link,
+        force: bool,
     ) -> Result<Switched, Trouble> {
+        let is_same_cluster = self.is_as_at_cutover(link).await?;
         // Twice, so that little is left for the time in which writes wait.
         self.overtake(link).await?;
         self.overtake(link).await?;
@@ -79,14 +108,11 @@ impl Duty {
             if standby.version != version {
                 return Err(Rejection::Changed.into());
             }
-            let is_same_cluster = there.cluster_id == standby.cluster_id;
-            let asked = Comparison {
-                page: RangeRequest { limit: PAGE_KEYS, keys_only: true, ..Default::default() },
-                revision_here: self.head(),
-                revision_there: mark,
-                alike_until: if is_same_cluster { standby.moved_at } else { 0 },
-            };
-            let keys = self.differing(link, asked).await?.ok_or(Trouble::Uncompared)?;
+            if !force && let Some(written) = self.written_there(link, mark).await? {
+                return Err(Trouble::Overwrites(written));
+            }
+            let alike_until = if is_same_cluster { standby.moved_at } else { 0 };
+            let keys = self.to_write_back(link, mark, alike_until).await?;
             self.grant_missing(link).await?;
             let parts: Vec<_> = keys.chunks(TXN_KEYS).map(<[Bytes]>::to_vec).collect();
             let write = |keys| self.write_there(link, mark, keys);
@@ -94,6 +120,7 @@ impl Duty {
             if_marked(link, mark, vec![deletion(MARK.into())]).await?;
             if !is_same_cluster {
                 self.recognised(there.cluster_id).await?;
+                self.note_position(link).await?;
             }
             Ok(mark)
         };
@@ -155,10 +182,28 @@ fn deletion(key: Bytes) -> RequestOp {
     RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
 }
 
+/// Has no effect once another rollback has begun, or if a client has written one of the keys since.
 async fn if_marked(link: &Link, mark: i64, success: Vec<RequestOp>) -> Result<(), Trouble> {
-    let compare = vec![changed_at(&MARK.into(), mark)];
-    match link.call(TxnRequest { compare, success, failure: Vec::new() }).await?.succeeded {
-        true => Ok(()),
-        false => Err(Trouble::Busy),
-    }
+    let unchanged = |operation: &RequestOp| {
+        let (Request::RequestPut(PutRequest { key, .. })
+        | Request::RequestDeleteRange(DeleteRangeRequest { key, .. })) =
+            operation.request.as_ref()?
+        else {
+            return None;
+        };
+        Some(Compare { result: CompareResult::Less.into(), ..changed_at(key, mark + 1) })
+    };
+    let compare = success.iter().filter_map(unchanged).chain([changed_at(&MARK.into(), mark)]);
+    let txn = TxnRequest { compare: compare.collect(), success, failure: Vec::new() };
+    let has_succeeded = match (link.call(txn.clone()).await, &txn.success[..]) {
+        // The value leaves no room for the comparisons, so they go first.
+        (Err(error), [RequestOp { request: Some(Request::RequestPut(put)) }])
+            if error.exceeds_limits() =>
+        {
+            let compared = TxnRequest { compare: txn.compare.clone(), ..Default::default() };
+            link.call(compared).await?.succeeded && link.call(put.clone()).await.map(|_| true)?
+        }
+        (answer, _) => answer?.succeeded,
+    };
+    if has_succeeded { Ok(()) } else { Err(Trouble::Busy) }
 }

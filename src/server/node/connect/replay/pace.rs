@@ -5,14 +5,14 @@
 //! many are depends on the source's cores and load, so both follow what the last round has shown.
 
 /// Revisions in a chain. So many are made in a round even if the source keeps no order at all.
-const CHAIN_MAX: usize = 16;
+pub(in crate::node::connect) const CHAIN_MAX: usize = 16;
 
 /// An etcd takes the last of the requests that it reads together first, so some are always out of
 /// turn.
 const CHAIN_MIN: usize = 4;
 
 /// Revisions in a round.
-const ROUND_MAX: usize = 128;
+pub(in crate::node::connect) const ROUND_MAX: usize = 128;
 
 /// The lengths for the next round, in revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

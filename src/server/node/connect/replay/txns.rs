@@ -52,6 +52,8 @@ pub(super) struct Round {
     pub(super) chains: Vec<Chain>,
     /// All that they name.
     pub(super) leases: BTreeSet<LeaseId>,
+    /// The keys that they delete.
+    pub(super) deleted: BTreeSet<Bytes>,
 }
 
 /// A transaction that makes one of some revisions, if that is the source's next.
@@ -67,7 +69,7 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
     let all = KeyRange::From(Bytes::new());
     let (changes, _) = view.keys().history(&[all], from, ROUND_BYTES)?;
     let (mut links, mut leases, mut created) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-    let mut turn = None;
+    let (mut turn, mut deleted) = (None, BTreeSet::new());
     for Change { revision, events } in changes.into_iter().take(pace.round) {
         let kvs: Vec<KeyValue> = events.into_iter().filter_map(|event| event.kv).collect();
         let Some(first) = kvs.first() else { break };
@@ -79,7 +81,17 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
         created.extend(kvs.iter().filter(|kv| kv.version == 1).map(|kv| kv.key.clone()));
         let before = view.keys().before(&first.key, revision)?.map_or(0, |kv| kv.mod_revision);
         let compare = turn.take().into_iter().chain([changed_at(&first.key, before)]).collect();
-        let success = nested(operations(view, revision, &kvs)?);
+        let mut success = operations(view, revision, &kvs, kvs.len() > OPERATIONS_MAX)?;
+        // Fails once the source is compacted up to this revision; see `unanswered.rs`.
+        let read = RangeRequest {
+            key: "\0".into(),
+            revision: revision.get() - 1,
+            count_only: true,
+            ..Default::default()
+        };
+        success.extend((before == 0).then_some(Request::RequestRange(read)));
+        let success = nested(success);
+        deleted.extend(kvs.iter().filter(|kv| !is_put(kv)).map(|kv| kv.key.clone()));
         links.push(TxnRequest { compare, success, failure: Vec::new() });
         leases.extend(kvs.iter().filter_map(|kv| LeaseId::from_wire(kv.lease)));
         turn = Some(match kvs.iter().find(|kv| is_put(kv)) {
@@ -87,7 +99,7 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
             None => changed_at(&first.key, 0),
         });
     }
-    Ok(Round { chains: chains(&links, done, pace.chain), leases })
+    Ok(Round { chains: chains(&links, done, pace.chain), leases, deleted })
 }
 
 /// One for each link, of up to `most` links. The first ones are all the same, so that their order
@@ -125,7 +137,7 @@ pub(super) fn made(answer: &TxnResponse, last: i64) -> Option<i64> {
 }
 
 /// Some of a round's revisions as a difference of revisions.
-pub(super) fn count_of(revisions: usize) -> i64 {
+pub(in crate::node::connect) fn count_of(revisions: usize) -> i64 {
     i64::try_from(revisions).expect("a round is short")
 }
 
@@ -152,10 +164,16 @@ pub(in crate::node::connect) fn changed_at(key: &Bytes, revision: i64) -> Compar
     }
 }
 
-fn operations(view: &View, at: Revision, kvs: &[KeyValue]) -> Result<Vec<Request>, mvcc::Error> {
+/// `merges`: whether the deletions of neighbouring keys become one, which takes reads.
+pub(super) fn operations(
+    view: &View,
+    at: Revision,
+    kvs: &[KeyValue],
+    merges: bool,
+) -> Result<Vec<Request>, mvcc::Error> {
     let puts: BTreeSet<&Bytes> = kvs.iter().filter(|kv| is_put(kv)).map(|kv| &kv.key).collect();
     let is_run = |one: &KeyValue, next: &KeyValue| {
-        kvs.len() > OPERATIONS_MAX && !is_put(one) && !is_put(next) && one.key < next.key
+        merges && !is_put(one) && !is_put(next) && one.key < next.key
     };
     let mut operations = Vec::new();
     // Deletions of keys that were neighbours become one; last is what is looked at next.
@@ -191,7 +209,8 @@ fn count(view: &View, key: &Bytes, range_end: &Bytes, revision: i64) -> Result<u
     Ok(usize::try_from(view.keys().range(&range)?.count).unwrap_or(usize::MAX))
 }
 
-fn nested(operations: Vec<Request>) -> Vec<RequestOp> {
+/// Operations in as many levels as etcd needs to take them.
+pub(super) fn nested(operations: Vec<Request>) -> Vec<RequestOp> {
     let operation = |request| RequestOp { request: Some(request) };
     let most = if operations.len() <= OPERATIONS_MAX { OPERATIONS_MAX } else { NESTED_MAX };
     let mut level: Vec<RequestOp> = operations.into_iter().map(operation).collect();

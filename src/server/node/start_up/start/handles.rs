@@ -185,6 +185,7 @@ fn connected(options: &Options, raft: &Raft, told: &Told, node: &Node) -> connec
     let rebuild = options.care.rebuild_source_with.clone().zip(options.care.scratch.clone());
     connect::Parts {
         rebuild: rebuild.map(|(program, dir)| connect::Rebuild { program, dir }),
+        compacts: options.care.compacts,
         saver: node.saver.clone(),
         identity: options.identity,
         run: options.epoch,

@@ -1,0 +1,142 @@
+//! Clients that renew leases at the source directly. They make no revisions, and show only by a
+//! remaining time that has risen.
+
+use std::{collections::HashMap, time::Duration};
+
+use tokio::time::Instant;
+
+use super::{
+    duty::Duty,
+    foreign::{NAMED_MAX, named},
+    trouble::Trouble,
+};
+use crate::node::Freshness;
+use base::{
+    proto::{etcdserverpb::LeaseTimeToLiveResponse, peer::Passed},
+    types::LeaseId,
+};
+
+/// A rise by less may come from the rates of the two clocks.
+const MARGIN: Duration = Duration::from_millis(250);
+
+/// How long a member may take to say what it has renewed.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Seconds that a lease is taken to have at most; more would overflow an [`Instant`].
+const SECS_MAX: i64 = 1 << 33;
+
+/// What has been seen of the source's leases.
+#[derive(Default)]
+pub(super) struct Renewals {
+    /// The source's: a new leader extends all leases.
+    term: u64,
+    /// By when each lease ends unless it is renewed.
+    deadlines: HashMap<i64, Instant>,
+    /// When a renewal of each was last noticed.
+    noticed: HashMap<i64, Instant>,
+}
+
+impl Renewals {
+    /// Takes the answer, just received, to a question that was sent at `asked`. Returns whether it
+    /// shows a renewal.
+    pub(super) fn observe(&mut self, asked: Instant, time: &LeaseTimeToLiveResponse) -> bool {
+        let term = time.header.unwrap_or_default().raft_term;
+        if std::mem::replace(&mut self.term, term) != term {
+            self.deadlines.clear();
+        }
+        if !(0..=time.granted_ttl).contains(&time.ttl) {
+            return false;
+        }
+        // The source rounds down.
+        let (earliest, latest) =
+            (after(asked, time.ttl), after(Instant::now(), time.ttl.saturating_add(1)));
+        let deadline = self.deadlines.entry(time.id).or_insert(latest);
+        let is_renewed = earliest > *deadline + MARGIN;
+        *deadline = if is_renewed { latest } else { latest.min(*deadline) };
+        self.noticed.extend(is_renewed.then(|| (time.id, Instant::now())));
+        is_renewed
+    }
+
+    /// This leader has just renewed a lease for so many seconds; `None` before it tries.
+    pub(super) fn renewing(&mut self, id: i64, ttl: Option<i64>) {
+        self.deadlines.remove(&id);
+        self.deadlines.extend(ttl.map(|ttl| (id, after(Instant::now(), ttl))));
+    }
+
+    /// Forgets the leases that are gone.
+    pub(super) fn retain(&mut self, exists: impl Fn(&i64) -> bool) {
+        self.deadlines.retain(|id, _| exists(id));
+        self.noticed.retain(|id, _| exists(id));
+    }
+
+    /// The leases that were renewed within a time.
+    pub(super) fn within(&self, time: Duration) -> Vec<i64> {
+        self.noticed.iter().filter(|(_, at)| at.elapsed() < time).map(|(id, _)| *id).collect()
+    }
+}
+
+fn after(start: Instant, secs: i64) -> Instant {
+    start + Duration::from_secs(secs.clamp(0, SECS_MAX).unsigned_abs())
+}
+
+impl Duty {
+    /// Works on what has been seen. Nothing waits for a change of that.
+    pub(super) fn renewals<T: Default>(&self, work: impl FnOnce(&mut Renewals) -> T) -> T {
+        let mut done = T::default();
+        self.progress.send_if_modified(|progress| {
+            done = work(&mut progress.renewals);
+            false
+        });
+        done
+    }
+
+    /// Refuses if a lease with keys was renewed within `quiet`, and not through this cluster.
+    pub(super) async fn refuse_renewals(&self, quiet: Duration) -> Result<(), Trouble> {
+        let mut ids = self.renewals(|seen| seen.within(quiet));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let asked = Passed { version: 0, after: i64::MAX, wants_renewals: true };
+        let known = self.passed(asked, ANSWER_TIMEOUT).await;
+        ids.retain(|id| known.renewed.as_ref().is_some_and(|ours| !ours.contains(id)));
+        match (self.renewals_sentence(ids).await?, known.silent) {
+            (None, _) => Ok(()),
+            (Some(_), Some(member)) => Err(Trouble::Silent(member)),
+            (Some(sentence), None) => Err(Trouble::Strangers(sentence)),
+        }
+    }
+
+    /// Names leases by their keys; `None` if they have none here.
+    pub(super) async fn renewals_sentence(&self, ids: Vec<i64>) -> Result<Option<String>, Trouble> {
+        let (view, mut keys) = (self.parts.reader.view(Freshness::Any).await?, Vec::new());
+        for id in ids.into_iter().filter_map(LeaseId::from_wire) {
+            if keys.len() <= NAMED_MAX {
+                keys.extend(view.lease_keys(id)?.into_iter().next());
+            }
+        }
+        keys.sort();
+        let name = &self.begun.name;
+        Ok((!keys.is_empty())
+            .then(|| format!("clients renew leases at {name} directly, those of {}", named(&keys))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::proto::etcdserverpb::ResponseHeader;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_time_that_rises_within_one_term_is_a_renewal() {
+        let (mut seen, mut found) = (Renewals::default(), Vec::new());
+        for (raft_term, ttl) in [(1, 9), (1, 8), (1, 7), (2, 9), (2, 8), (2, 9), (2, 8)] {
+            let header = Some(ResponseHeader { raft_term, ..ResponseHeader::default() });
+            let time =
+                LeaseTimeToLiveResponse { header, id: 1, ttl, granted_ttl: 10, keys: vec![] };
+            found.push(seen.observe(Instant::now(), &time));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(found, [false, false, false, false, false, true, false]);
+        assert_eq!([1, 3].map(|secs| seen.within(Duration::from_secs(secs)).len()), [0, 1]);
+    }
+}
