@@ -129,7 +129,8 @@ func TestWhatACutoverWouldBreakIsReportedBefore(t *testing.T) {
 	last := must(there.Delete(ctx, "large")).Header.Revision
 	w.until("in step", func(r members.Report) bool { return r.Standby.Revision >= last })
 	w.refuses("--quiet-for cannot be verified", "cutover", "--quiet-for=10m")
-	w.order("cutover", "--quiet-for=0s")
+	// The deletion counts as a direct write until the leader's next look at the source.
+	eventually(t, patience, "a cutover", func() bool { _, err := w.Run("cutover", "-n", "old", "--quiet-for=0s"); return err == nil })
 	contains(t, fmt.Sprint(w.order("rollback", "--dry-run").Steps), "read-only standby, and refuse writes")
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, future::try_join_all, stream};
 use prost::Message;
 use tonic::Streaming;
 
@@ -18,6 +18,10 @@ use base::proto::{
 
 /// How long the next answer of a stream may take where one is due.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// etcd handles the renewals of a stream one by one, and a follower asks its leader for each.
+const RENEWAL_STREAMS: usize = 32;
+const RENEWALS_PER_STREAM_MIN: usize = 64;
 
 /// A request with one answer.
 pub(crate) trait Call: Message + Clone + 'static {
@@ -143,10 +147,14 @@ impl Link {
 
     /// Renews leases, and returns the seconds of each: 0 for one that has ended.
     pub(crate) async fn renew(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
+        let per_stream = ids.len().div_ceil(RENEWAL_STREAMS).max(RENEWALS_PER_STREAM_MIN);
+        let streams: Vec<_> =
+            ids.chunks(per_stream).map(|some| self.renew_in_turn(some.to_vec())).collect();
+        Ok(try_join_all(streams).await?.concat())
+    }
+
+    async fn renew_in_turn(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
         let (count, mut ttls) = (ids.len(), Vec::new());
-        if count == 0 {
-            return Ok(ttls);
-        }
         let requests = stream::iter(ids).map(|id| LeaseKeepAliveRequest { id });
         let mut answers: Answers<LeaseKeepAliveResponse> =
             self.stream("/etcdserverpb.Lease/LeaseKeepAlive", requests).await?;
