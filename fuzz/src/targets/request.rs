@@ -37,7 +37,7 @@ use crate::{
 };
 use base::{
     proto::{
-        care::{CareStatusRequest, HistoryRequest, MomentRequest},
+        care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest},
         command::{Command, command::Operation},
         connect::{
             ClustersConnectRequest, ClustersDeleteRequest, ClustersListRequest,
@@ -214,6 +214,7 @@ async fn serve_own(path: &str, call: Call) -> Outcome {
         ("Throughput", "Show") => call.plain::<ThroughputShowRequest>().await,
         ("Throughput", "Set") => call.plain::<BudgetsSet>().await,
         ("Care", "Status") => call.plain::<CareStatusRequest>().await,
+        ("Care", "Resolve") => call.plain::<ResolveRequest>().await,
         ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,
         _ => panic!("the server decodes requests to {path}, and no target does"),

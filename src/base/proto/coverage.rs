@@ -92,7 +92,7 @@ fn is_bridged(earlier: &[Mark], later: &[Mark]) -> bool {
         // repeated a time that had been too late.
         (None, None) => {
             let is_frozen =
-                later.iter().any(|it| it.index > next.index && it.unix_ms == next.unix_ms);
+                later.iter().any(|it| it.revision > next.revision && it.unix_ms == next.unix_ms);
             !is_frozen && (last.term == next.term || last.revision == next.revision)
         }
         (Some(_), None) => false,

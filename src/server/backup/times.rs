@@ -17,6 +17,8 @@ struct Outline {
     marks: BTreeMap<u64, Mark>,
     /// Those whose state is known to have lasted until the next mark.
     followed: BTreeSet<u64>,
+    /// The entries that names give a time for.
+    named: BTreeSet<u64>,
 }
 
 impl Line {
@@ -36,7 +38,7 @@ impl Line {
             for (at, (name, path)) in pieces.iter().enumerate() {
                 outline.add_name(name);
                 if passes(&before, name) || at + 1 == pieces.len() {
-                    outline.add_piece(&before, self.target.get(path).await)?;
+                    outline.add_piece(self.target.get(path).await)?;
                 }
                 before = *name;
             }
@@ -48,7 +50,7 @@ impl Line {
         folders.sort_by_key(|folder| folder.unix_ms.abs_diff(unix_ms));
         for folder in folders.iter().take(NEAR_FOLDERS) {
             if let Some((_, path)) = self.pieces(folder).await?.first() {
-                outline.add_piece(folder, self.target.get(path).await)?;
+                outline.add_piece(self.target.get(path).await)?;
             }
         }
         let mut coverage = outline.coverage(oldest.last, unix_ms);
@@ -61,15 +63,16 @@ impl Line {
 
 impl Outline {
     fn add_name(&mut self, name: &Name) {
+        self.named.insert(name.index);
         self.marks.entry(name.last).or_insert(Mark { index: name.last, ..name.mark() }.untimed());
     }
 
-    fn add_piece(&mut self, before: &Name, read: Result<BackupPiece, Error>) -> Result<(), Error> {
+    fn add_piece(&mut self, read: Result<BackupPiece, Error>) -> Result<(), Error> {
         let Some(piece) = unless_lost(read)? else { return Ok(()) };
         let mut marks = entries::marks(&piece);
-        // An earlier release has carried the time of an earlier entry over.
-        if piece.durable_index.is_none() && before.index != marks[0].index {
-            marks[0] = marks[0].untimed();
+        // An earlier release may have carried the time of an earlier entry over.
+        if piece.durable_index.is_none() && !self.named.contains(&marks[0].index) {
+            marks.remove(0);
         }
         self.followed.extend(marks.iter().rev().skip(1).map(|mark| mark.index));
         self.marks.extend(marks.into_iter().map(|mark| (mark.index, mark)));

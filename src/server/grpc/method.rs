@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(of(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
         // Only the leader moves leadership, and it is up to date.
         let by_itself = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
-        assert_eq!(of(ROOT), [&by_itself[..], &["Status", "Moment"]].concat());
+        assert_eq!(of(ROOT), [&by_itself[..], &["Status", "Resolve", "Moment"]].concat());
         let by_quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
         let of_clusters = ["Add", "List", "Cutover", "Rollback", "Delete"];
         assert_eq!(

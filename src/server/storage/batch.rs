@@ -82,7 +82,7 @@ impl<'a> Batch<'a> {
     }
 
     fn note_version(&mut self, key: &[u8], change: Change) {
-        if self.snapshot.scope() == Scope::Everything {
+        if self.snapshot.scope() != Scope::Cluster {
             let key = self.snapshot.generation().newest.fingerprint(key);
             self.version_changes.push((key, change));
         }

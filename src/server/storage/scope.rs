@@ -18,8 +18,14 @@ pub enum Scope {
 }
 
 /// The rows of [`Table::Meta`] that concern clients' data.
-const OF_CLIENTS: [MetaKey; 5] =
-    [MetaKey::Head, MetaKey::Compaction, MetaKey::Auth, MetaKey::Standby, MetaKey::Budgets];
+const OF_CLIENTS: [MetaKey; 6] = [
+    MetaKey::Head,
+    MetaKey::Compaction,
+    MetaKey::Auth,
+    MetaKey::Standby,
+    MetaKey::Budgets,
+    MetaKey::History,
+];
 
 impl Scope {
     /// Whether the row with this key in RocksDB belongs to the scope.

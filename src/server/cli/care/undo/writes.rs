@@ -175,7 +175,13 @@ impl Writer<'_> {
 
 /// Whether nothing has happened, for a reason that may lie in single keys.
 fn is_refusal(status: &Status) -> bool {
-    let causes = ["lease not found", "too many operations", "large", "permission denied"];
+    let causes = [
+        "lease not found",
+        "too many operations",
+        "large",
+        "permission denied",
+        "exceed their limit",
+    ];
     causes.iter().any(|words| status.message().contains(words))
 }
 
