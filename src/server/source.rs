@@ -16,7 +16,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{sync::Mutex, time::Instant};
 
 pub(crate) use calls::{Answers, Call, Events, WATCH, everything};
-pub(crate) use link::{Link, OWN_USER};
+pub(crate) use link::{LOGGED_OUT, Link, OWN_USER};
 
 use base::proto::connect;
 

@@ -2,6 +2,7 @@ package interop
 
 import (
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -163,4 +164,41 @@ func TestUndoWritesTheLargestValuesUnderAnotherEtcdPrefix(t *testing.T) {
 	contains(t, refusal(c.Tool().Do("undo", undo...)), "there is no namespace shop under /registry/")
 	contains(t, must(c.Tool().Do("undo", append(undo, "--etcd-prefix=kubernetes.io")...)), "Done for 14 ")
 	expect(t, "the value is back", string(must(client.Get(ctx, "/kubernetes.io/configmaps/shop/13")).Kvs[0].Value) == largest, true)
+}
+
+func TestUndoLogsInAgainWhenItsTokenEnds(t *testing.T) {
+	t.Parallel()
+	c, ctx := startCluster(t, 1), deadline(t)
+	client := newClient(t, c.Endpoints()...)
+	var then int64
+	// The plan is larger than a pipe's buffer, so the command waits for its reader.
+	for n := range 100 {
+		then = must(client.Put(ctx, fmt.Sprint("k/", n, strings.Repeat("x", 4000)), "v")).Header.Revision
+	}
+	must(client.Delete(ctx, "k/", clientv3.WithPrefix()))
+	flags := []string{"--prefix=k/", fmt.Sprint("--to=", then), "--user=root:secret", "-y"}
+	// As with etcdctl, a user may be given while authentication is off.
+	contains(t, must(c.Tool().Do("undo", append(flags, "--dry-run")...)), ": 100.")
+	must(client.UserAdd(ctx, "root", "secret"))
+	must(client.UserGrantRole(ctx, "root", "root"))
+	must(client.AuthEnable(ctx))
+	root := must(clientv3.New(clientv3.Config{Endpoints: c.Endpoints(), Username: "root", Password: "secret"}))
+	defer root.Close()
+
+	// A change of the password ends the user's tokens, even if it is the same.
+	undoAround := func(password string) (string, error) {
+		undo := exec.CommandContext(ctx, orrery(t), append([]string{"undo", "--endpoints=" + c.Endpoints()[0]}, flags...)...)
+		output := must(undo.StdoutPipe())
+		undo.Stderr = undo.Stdout
+		check(t, undo.Start())
+		must(io.CopyN(io.Discard, output, 4000))
+		must(root.UserChangePassword(ctx, "root", password))
+		rest := must(io.ReadAll(output))
+		return string(rest[len(rest)-300:]), undo.Wait()
+	}
+	output, err := undoAround("secret")
+	contains(t, output, "Done for 100 ")
+	check(t, err)
+	expect(t, "keys that came back", must(root.Delete(ctx, "k/", clientv3.WithPrefix())).Deleted, int64(100))
+	contains(t, refusal(undoAround("other")), "authentication failed")
 }

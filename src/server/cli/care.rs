@@ -8,6 +8,7 @@ mod past;
 mod restore;
 mod scope;
 mod scratch;
+mod session;
 mod undo;
 mod upgrade;
 mod verify;

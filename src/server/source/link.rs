@@ -49,7 +49,7 @@ const WINDOW_BYTES: u32 = 16 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// What etcd says to a caller that has to log in again.
-const LOGGED_OUT: [&str; 3] =
+pub(crate) const LOGGED_OUT: [&str; 3] =
     ["invalid auth token", "user name is empty", "revision of auth store is old"];
 
 /// The user that a leader adds at a source, where the connection's login would stop working.

@@ -2,9 +2,9 @@
 //! backup.
 
 use bytes::Bytes;
-use tonic::{Code, service::interceptor::InterceptedService, transport::Channel};
+use tonic::Code;
 
-use super::{Backup, Fallback, Moment, restore::restore, scratch::Scratch};
+use super::{Backup, Fallback, Moment, restore::restore, scratch::Scratch, session::Session};
 use crate::{
     backup::{Choice, History, Line, Restoration},
     mvcc,
@@ -19,17 +19,15 @@ use base::{
         mark::time,
     },
     tool::{
-        client::{AsUser, Connection, of_status},
+        client::{Connection, of_status},
         failure::{Failure, failed},
     },
     types::ClusterId,
 };
 
-pub(super) type Wire = InterceptedService<Channel, AsUser>;
-
 /// One member of a running cluster.
 pub(super) struct Cluster {
-    pub(super) wire: Wire,
+    pub(super) wire: Session,
     /// What it said when it was reached.
     pub(super) was: StatusResponse,
 }
@@ -62,7 +60,7 @@ pub(super) struct Past<'a> {
 impl Cluster {
     pub(super) async fn reach(connection: &Connection) -> Result<Cluster, Failure> {
         let channel = connection.dial_any().await?;
-        let wire = InterceptedService::new(channel.clone(), connection.as_user(channel).await?);
+        let wire = Session::open(channel, connection.login()).await?;
         let was = MaintenanceClient::new(wire.clone())
             .status(StatusRequest {})
             .await
@@ -70,11 +68,11 @@ impl Cluster {
         Ok(Cluster { wire, was: was.into_inner() })
     }
 
-    pub(super) fn kv(&self) -> KvClient<Wire> {
+    pub(super) fn kv(&self) -> KvClient<Session> {
         KvClient::new(self.wire.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    pub(super) fn care(&self) -> CareClient<Wire> {
+    pub(super) fn care(&self) -> CareClient<Session> {
         CareClient::new(self.wire.clone()).max_decoding_message_size(usize::MAX)
     }
 
