@@ -38,6 +38,10 @@ impl Line {
             for (at, (name, path)) in pieces.iter().enumerate() {
                 outline.add_name(name);
                 if passes(&before, name) || at + 1 == pieces.len() {
+                    // Two leaders have written the same entries, each with marks of its own.
+                    if at > 0 && name.first <= before.last {
+                        outline.add_piece(self.target.get(&pieces[at - 1].1).await)?;
+                    }
                     outline.add_piece(self.target.get(path).await)?;
                 }
                 before = *name;
@@ -70,12 +74,14 @@ impl Outline {
     fn add_piece(&mut self, read: Result<BackupPiece, Error>) -> Result<(), Error> {
         let Some(piece) = unless_lost(read)? else { return Ok(()) };
         let mut marks = entries::marks(&piece);
+        let span = marks[0].index..marks[marks.len() - 1].index;
         // An earlier release may have carried the time of an earlier entry over.
         if piece.durable_index.is_none() && !self.named.contains(&marks[0].index) {
             marks.remove(0);
         }
-        self.followed.extend(marks.iter().rev().skip(1).map(|mark| mark.index));
         self.marks.extend(marks.into_iter().map(|mark| (mark.index, mark)));
+        let from_start = self.marks.range(span.start..).map(|(index, _)| index);
+        self.followed.extend(from_start.take_while(|index| span.contains(index)));
         Ok(())
     }
 
