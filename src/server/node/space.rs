@@ -189,7 +189,7 @@ impl Space {
 
     /// Whether a disk is within twice its reserve of being full.
     pub(crate) fn is_disk_nearly_full(&self) -> bool {
-        self.disks().iter().any(|disk| disk.free().is_some() && disk.room() < Room::Enough)
+        self.disks().iter().any(Disk::is_nearly_full_now)
     }
 
     /// Returns the room on the fullest disk, and logs how it differs from `before`.

@@ -181,6 +181,16 @@ async fn an_alarm_disarms_itself_after_a_few_large_values_among_many_small_ones_
     }
 }
 
+/// Such a burst fits only if the log is purged while it lasts.
+#[tokio::test]
+async fn a_burst_that_takes_a_third_of_a_small_disk_raises_no_alarm() {
+    let Some(mut small) = OnDisks::start(1, 128, &[]).await else { return };
+    let (mut client, value) = (small.client(0).await, small.value(1_000_000));
+    for key in 0..42 {
+        client.put(format!("large/{key}"), value.clone(), None).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn a_small_store_that_is_rewritten_and_compacted_never_fills_its_disk() {
     let Some(mut small) = OnDisks::start(1, 128, &[]).await else { return };

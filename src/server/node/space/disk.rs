@@ -106,6 +106,11 @@ impl Disk {
         Some(free_bytes(&self.dir).ok()?.saturating_sub(self.reserve()))
     }
 
+    /// Whether it has less than [`Room::Enough`] now; `false` if the disk can't be asked.
+    pub(super) fn is_nearly_full_now(&self) -> bool {
+        self.usable_now().is_some_and(|usable| usable < self.reserve)
+    }
+
     /// At the last look.
     pub(super) fn room(&self) -> Room {
         match self.free {

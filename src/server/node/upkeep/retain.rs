@@ -13,6 +13,10 @@ use base::log::Meter;
 /// How often to check whether the state should be flushed.
 const TURN: Duration = Duration::from_millis(500);
 
+/// Bytes a second at which the log may grow. On a small disk, checks are frequent enough that it
+/// can't grow by more than its share between two of them.
+const GROWTH_MAX: f64 = (512 << 20) as f64;
+
 /// Bytes of log at which the state is flushed: some 50,000 small puts, which a restart may have to
 /// replay. Less is not worth its files, which each search has to look at and which are soon merged.
 const FLUSH_BYTES: u64 = 16 << 20;
@@ -53,8 +57,9 @@ impl Retainer {
         // openraft purges only as far as its last snapshot.
         let mut purgeable = flushed;
         let mut lagging = Default::default();
+        let interval = check_interval(log_bytes_max(self.log_dir.as_ref()));
         while !raft.is_stopped() {
-            tokio::time::sleep(TURN).await;
+            tokio::time::sleep(interval).await;
             let is_awaited = raft.is_log_awaited(settings.snapshot_catchup_entries, &mut lagging);
             let entries = raft.applied().index().saturating_sub(flushed);
             let due = is_enough(entries, self.log.bytes_after(flushed), settings.snapshot_count);
@@ -105,6 +110,11 @@ impl Retainer {
 /// Bytes that the log of a member with keys may take on the disk of this directory.
 pub(crate) fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
     dir.map_or(LOG_BYTES_MAX, |dir| share_of_disk(dir, DISK_SHARE, LOG_BYTES_MAX))
+}
+
+/// Time between two checks of a log that may take `share` bytes of its disk.
+fn check_interval(share: u64) -> Duration {
+    Duration::from_secs_f64(share as f64 / GROWTH_MAX).clamp(TURN / 20, TURN)
 }
 
 /// Whether so many entries since the last flush, with so many bytes, call for the next one.
