@@ -133,7 +133,7 @@ connect-targets: ## a control plane that moves here from etcd and back, beside w
 throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost; BEFORE=binary; 20 minutes)
 	@server=$(SHIPPED_BIN) && benches/throughput/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
-care-targets: ## backups, undo, healing and the page, beside what they may take (ROWS=lost,azure,large,undo,heal,page,cost; KEEP=dir; half an hour)
+care-targets: ## backups, undo, healing and the page, beside what they may take (ROWS=lost,azure,google,large,undo,heal,page,cost; KEEP=dir; half an hour)
 	@server=$(SHIPPED_BIN) && benches/care/targets.sh $$server $(subst $(comma), ,$(ROWS))
 
 bench-parts: ## what applying, ranges and log appends cost by themselves

@@ -6,6 +6,7 @@
 #
 #   lost    all members killed under load, fifty times (5 minutes)
 #   azure   the same once, with Azurite (npm)
+#   google  the same once, with fake-gcs-server
 #   large   1 GiB restored (2 minutes)
 #   undo    a namespace that kubectl has deleted (2 minutes)
 #   heal    a hundred members damaged under load (10 minutes)
@@ -18,7 +19,7 @@ table=benches/care/RESULTS.md
 . benches/rows.sh
 server=$(realpath "$1")
 rows=("${@:2}")
-[ ${#rows[@]} -gt 0 ] || rows=(lost azure large undo heal page cost)
+[ ${#rows[@]} -gt 0 ] || rows=(lost azure google large undo heal page cost)
 
 cost() {
     local ratio

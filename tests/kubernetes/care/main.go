@@ -51,10 +51,10 @@ func main() {
 
 func (s scene) measure(ctx context.Context, name string) error {
 	measure, isKnown := map[string]func(scene, context.Context) error{
-		"lost": scene.lost, "large": scene.large, "azure": scene.azure, "undo": scene.undo, "heal": scene.heal, "page": scene.page,
+		"lost": scene.lost, "large": scene.large, "azure": scene.azure, "google": scene.google, "undo": scene.undo, "heal": scene.heal, "page": scene.page,
 	}[name]
 	if !isKnown {
-		return fmt.Errorf("it is none of lost, large, azure, undo, heal and page")
+		return fmt.Errorf("it is none of lost, large, azure, google, undo, heal and page")
 	}
 	if s.home != "" {
 		s.home = filepath.Join(s.home, name)
