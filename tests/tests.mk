@@ -130,7 +130,7 @@ writes-targets: ## what becomes of writes when a leader is lost, beside what may
 connect-targets: ## a control plane that moves here from etcd and back, beside what may happen (ROWS=switch,whole,kills,copy,prefix; half an hour)
 	@server=$(SHIPPED_BIN) && benches/connect/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
-throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,cost; BEFORE=binary; 20 minutes)
+throughput-targets: ## what tenants get beside one that wants too much (ROWS=tenants,api-server,prices,cost; BEFORE=binary; 20 minutes)
 	@server=$(SHIPPED_BIN) && benches/throughput/targets.sh $$server $(PEERS)/etcd $(subst $(comma), ,$(ROWS))
 
 care-targets: ## backups, undo, healing and the page, beside what they may take (ROWS=lost,azure,google,large,undo,heal,page,cost; KEEP=dir; half an hour)

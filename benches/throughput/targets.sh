@@ -6,6 +6,7 @@
 #
 #   tenants     three tenants and an admin, and a budget that changes (13 minutes)
 #   api-server  a real control plane as the noisy one (3 minutes)
+#   prices      CPU time for a request unit in random requests (2 minutes; SEED=1)
 #   cost        puts and gets without budgets, against the build that BEFORE names (5 minutes)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -14,22 +15,18 @@ table=benches/throughput/RESULTS.md
 . benches/rows.sh
 server=$(realpath "$1") etcd=$(realpath "$2")
 rows=("${@:3}")
-[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server cost)
+[ ${#rows[@]} -gt 0 ] || rows=(tenants api-server prices cost)
 
 cost() {
     local before
-    before=$(realpath "${BEFORE:?it names the binary of a commit without budgets}")
-    dir=$(mktemp -d -t orrery-throughput-XXXXXX)
-    trap 'rm -rf "$dir"' EXIT
-    # That build compares no digests either.
-    with_flags "$dir/orrery" "$server" --digest-interval=0s
-    rows_of throughput -server "$dir/orrery" -before "$before" cost
+    before=$(realpath "${BEFORE:?it names the binary of an earlier build}")
+    rows_of throughput -server "$server" -before "$before" cost
 }
 
 for name in "${rows[@]}"; do
     case $name in
     cost) cost ;;
-    *) rows_of throughput -server "$server" -etcd "$etcd" "$name" ;;
+    *) rows_of throughput -server "$server" -etcd "$etcd" -seed "${SEED:-1}" "$name" ;;
     esac
 done
 exit "$missed"

@@ -14,8 +14,11 @@ mod source {
     }
 
     pub(crate) mod grpc {
+        pub(crate) mod deadline;
         pub(crate) mod gate;
         pub(crate) mod method;
+        pub(crate) mod readiness;
+        pub(crate) mod refusal;
         pub(crate) mod require_leader;
         pub(crate) mod validate;
         pub(crate) mod who;

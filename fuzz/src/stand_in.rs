@@ -19,6 +19,8 @@ pub(crate) mod node {
     pub(crate) struct Who {
         pub(crate) token: Option<String>,
         pub(crate) common_name: Option<Arc<str>>,
+        pub(crate) certificate: Option<Arc<str>>,
+        pub(crate) address: Option<std::net::SocketAddr>,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +49,11 @@ pub(crate) mod kv {
     use base::proto::etcdserverpb::RangeStreamResponse;
 
     pub(crate) type Messages = futures::stream::Empty<Result<RangeStreamResponse, tonic::Status>>;
+
+    /// No response lacks keys.
+    pub(crate) mod parts {
+        pub(crate) use std::convert::identity as completed;
+    }
 }
 
 /// Answers are encoded where they are.
@@ -111,7 +118,7 @@ pub(crate) mod status {
     use tonic::{Code, Status};
 
     use crate::{
-        grpc::{gate::Refusal, validate::Invalid},
+        grpc::{refusal::Refusal, validate::Invalid},
         node,
     };
 

@@ -90,9 +90,9 @@ pub mod connect {
 /// Budgets of request units: their service and their command, which are in the same package, too.
 pub mod throughput {
     pub use super::command::{
-        Budgets, BudgetsSet, Container, Database, Limit, MinuteOfUsage, TenantUsage,
-        ThroughputResponse, ThroughputShowRequest, UsageAsked, UsageReply, throughput_client,
-        throughput_server,
+        Budgets, BudgetsSet, Container, Database, Limit, LimitUsage, MinuteOfUsage, PrefixUsage,
+        TenantUsage, ThroughputResponse, ThroughputShowRequest, UsageAsked, UsageReply,
+        throughput_client, throughput_server,
     };
 }
 

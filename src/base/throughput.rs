@@ -5,7 +5,7 @@ pub mod price;
 
 use std::collections::BTreeSet;
 
-use crate::proto::throughput::{Budgets, Container};
+use crate::proto::throughput::{Budgets, BudgetsSet, Container, Limit};
 
 /// The database and the container of all requests that no other has.
 pub const DEFAULT_DATABASE: &str = "EtcdDB";
@@ -16,7 +16,7 @@ pub const SYSTEM_DATABASE: &str = "system";
 
 /// Request units a second: the 13,000 renewals of the largest known cluster, and half as many
 /// again.
-const HEARTBEATS: u32 = 200_000;
+pub const HEARTBEATS: u32 = 200_000;
 
 /// Who is an admin unless others are named.
 const ADMINS: [&str; 2] = ["root", "kube-etcd-healthcheck-client"];
@@ -90,6 +90,13 @@ impl Container {
         } else {
             Ok(())
         }
+    }
+}
+
+impl BudgetsSet {
+    /// The storage limits.
+    pub fn limits(&self) -> &[Limit] {
+        self.budgets.as_ref().map_or(&[], |it| &it.limits)
     }
 }
 

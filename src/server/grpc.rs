@@ -1,8 +1,10 @@
 //! etcd's gRPC services over the handles of a node.
 //!
-//! Each handler identifies the caller, checks the request, carries it out, and fills in the header.
+//! Each handler checks the request, has it admitted, carries it out, and fills in the header.
 //! What holds for all calls is in [`gate`]; only [`status`] knows how an error looks on the wire.
 
+mod admission;
+mod admitted_kv;
 mod aside;
 mod auth;
 mod care;
@@ -10,6 +12,7 @@ mod client;
 mod cluster;
 mod clusters;
 mod consistency;
+mod deadline;
 mod downgrade;
 mod election;
 mod gate;
@@ -18,10 +21,11 @@ mod kv;
 mod lease;
 mod lock;
 mod maintenance;
-mod metered;
 mod method;
 mod metrics;
 mod queue;
+mod readiness;
+mod refusal;
 mod regions;
 mod require_leader;
 mod saved;
@@ -41,19 +45,21 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 
 use self::{
+    admission::CallAdmission,
+    admitted_kv::AdmittedKv,
     auth::Auth,
     client::Services,
     cluster::Cluster,
     consistency::Levels,
     election::Election,
-    gate::{Admission, Gate, LetIn},
+    gate::{Gate, LetIn},
     header::Header,
     kv::Kv,
     lease::Lease,
     lock::Lock,
     maintenance::Maintenance,
-    metered::Metered,
     metrics::Proposals,
+    readiness::Readiness,
     require_leader::Leadership,
 };
 pub use self::{
@@ -62,8 +68,12 @@ pub use self::{
     metrics::{Extent, Metrics},
     who::CommonName,
 };
-pub(crate) use self::{gate::is_grpc, slow::slow_calls, who::of_call as who_calls};
-use crate::node::{Credentials, Node, Serves};
+pub(crate) use self::{
+    gate::is_grpc,
+    slow::slow_calls,
+    who::{for_gateway, of_call as who_calls},
+};
+use crate::node::{Admission, Node, Serves};
 use base::proto::{
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
@@ -109,39 +119,43 @@ pub fn ways(
     stopping: CancellationToken,
     last: &TaskTracker,
 ) -> Ways {
-    let (admission, header) = (admission(node), Header::new(node));
+    let (readiness, header) = (readiness(node), Header::new(node));
     let proposals = Proposals::new(node, metrics.clone());
     let kv = Kv {
         proposals: proposals.clone(),
         reader: node.reader.clone(),
         passage: node.passage.clone(),
-        credentials: node.credentials.clone(),
-        admission: admission.clone(),
+        admission: node.admission.clone(),
+        readiness: readiness.clone(),
         header: header.clone(),
         levels: Levels::new(node, defaults),
         settings: node.settings,
     };
     let auth = Auth {
+        credentials: node.credentials.clone(),
         proposals: proposals.clone(),
         reader: node.reader.clone(),
-        credentials: node.credentials.clone(),
+        admission: node.admission.clone(),
         header: header.clone(),
     };
-    let lease = Lease::new(node, proposals, header.clone());
+    let calls = CallAdmission { admission: node.admission.clone(), stopping: stopping.clone() };
+    let lease = Lease::new(node, proposals, header.clone(), calls.clone());
+    let admitted = |kv| AdmittedKv {
+        kv: Arc::new(stats::Told { kv, settings: node.settings }),
+        calls: calls.clone(),
+    };
     let within = Kv { levels: Levels::always_strong(node), ..kv.clone() };
-    let services = Services::new(within, lease.clone(), node, last.clone());
+    let services = Services::new(admitted(within), lease.clone(), node, last.clone());
     let lock = Lock { services: services.clone() };
     let cluster = Cluster {
         membership: node.membership.clone(),
-        credentials: node.credentials.clone(),
+        admission: node.admission.clone(),
         header: header.clone(),
     };
     let watching = watch::service(node, (&header, &kv.levels));
     let maintenance = Maintenance::new(node, kv.proposals.clone(), header.clone());
     let largest = node.settings.message_bytes_max();
-    let kv = stats::Told { kv, settings: node.settings };
-    let kv =
-        Arc::new(Metered { kv, throughput: node.throughput.clone(), stopping: stopping.clone() });
+    let kv = Arc::new(admitted(kv));
     let routes = Routes::new(KvServer::from_arc(kv.clone()).max_decoding_message_size(largest))
         .add_service(watching)
         .add_service(LeaseServer::new(lease).max_decoding_message_size(largest))
@@ -155,9 +169,9 @@ pub fn ways(
         .add_service(LockServer::new(lock).max_decoding_message_size(largest))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);
-    let (metrics, let_in) = (metrics.clone(), let_in(&node.credentials));
+    let (metrics, let_in) = (metrics.clone(), let_in(&node.admission));
     let stopping = until_outvoted(node, &stopping, last);
-    let gate = Arc::new(Gate { admission, settings: node.settings, metrics, let_in, stopping });
+    let gate = Arc::new(Gate { readiness, settings: node.settings, metrics, let_in, stopping });
     Ways { router: gated(routes, gate.clone()), short: Some(ShortWay::new(gate, kv)) }
 }
 
@@ -177,22 +191,22 @@ fn until_outvoted(
     ending
 }
 
-fn admission(node: &Node) -> Admission {
+fn readiness(node: &Node) -> Readiness {
     let (status, timing) = (node.status.clone(), node.status.clone());
     let election_timeout = move || timing.timing().election;
     let care = node.care.clone();
     let serves = move || if care.is_outvoted() { Serves::Diverged } else { status.serves() };
-    Admission {
+    Readiness {
         leadership: Leadership::new(node.status.leader(), election_timeout),
         serves: Arc::new(serves),
     }
 }
 
-fn let_in(credentials: &Credentials) -> LetIn {
-    let credentials = credentials.clone();
+fn let_in(admission: &Admission) -> LetIn {
+    let admission = admission.clone();
     Arc::new(move |who, standing| {
-        let credentials = credentials.clone();
-        Box::pin(async move { credentials.require(&who, standing).await })
+        let admission = admission.clone();
+        Box::pin(async move { admission.require(&who, standing).await })
     })
 }
 

@@ -29,6 +29,7 @@ use base::{
 
 pub use edit::Edit;
 pub use head::Head;
+pub use history::history;
 pub use index::{Live, Version, live, read_all};
 pub use range::{Pages, range};
 

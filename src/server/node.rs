@@ -1,5 +1,6 @@
 //! One running member: the handles that services use, and the one place where all parts meet.
 
+mod admission;
 pub mod care;
 mod connect;
 pub mod credentials;
@@ -16,6 +17,7 @@ mod throughput;
 mod uncancelled;
 pub mod upkeep;
 
+pub use admission::{Admissible, Admission, Permit};
 pub use care::Care;
 pub use connect::{Clusters, Passage};
 pub use credentials::{Credentials, Standing, Who};
@@ -45,7 +47,10 @@ pub use upkeep::whereabouts::Advertised;
 
 pub use crate::cluster::{Labels, Role};
 use crate::settings::Settings;
-pub(crate) use crate::storage::giving_way;
+pub(crate) use crate::storage::{
+    giving_way,
+    work::{Meter, measure},
+};
 pub use crate::watch::{Counts as WatchCounts, Session as WatchSession, WatchHub};
 use base::{proto::region::Recovery, types::Identity};
 
@@ -96,6 +101,7 @@ pub struct Node {
     pub status: StatusHandle,
     pub space: Space,
     pub credentials: Credentials,
+    pub admission: Admission,
     /// The way of what clients change, and of their leases.
     pub passage: Passage,
     pub clusters: Clusters,

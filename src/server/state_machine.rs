@@ -10,6 +10,7 @@ mod connections;
 mod in_force;
 mod keys;
 mod leases;
+pub mod limits;
 mod members;
 mod mirror;
 mod permission;
@@ -28,7 +29,10 @@ use crate::{
     alarm::Alarms,
     auth as rights, cluster, connection, lease,
     mvcc::{self, Head},
-    storage::{self, Scope, Storage},
+    storage::{
+        self, Scope, Storage,
+        work::{self, Meter, Work},
+    },
 };
 use base::{
     proto::{
@@ -43,6 +47,7 @@ use base::{
     region,
     types::{LeaseId, LogId, Revision},
 };
+use budgets::Accounting;
 use bytes::Bytes;
 use command::Reach;
 
@@ -87,6 +92,8 @@ pub struct Applied {
     pub connections_changed: bool,
     /// Changes that tokens depend on.
     pub auth: Vec<rights::Change>,
+    /// What applying took, by the first key of each segment; empty while nothing is priced.
+    pub work: Vec<(Bytes, Work)>,
 }
 
 /// The answer to one command. In the headers of responses, only header.revision is set.
@@ -142,6 +149,11 @@ pub enum Rejection {
     Connection(connection::Rejection),
     /// They are no longer those that were to be changed.
     BudgetsChanged,
+    /// The keys with a prefix would exceed their limit, which `amount` gives with its unit.
+    OverLimit {
+        prefix: String,
+        amount: String,
+    },
     /// The command itself is invalid; the checks at the edge let none through.
     Malformed(&'static str),
 }
@@ -154,6 +166,7 @@ pub struct StateMachine {
     alarms: Alarms,
     rules: Arc<rights::Rules>,
     standby: Standby,
+    accounting: Accounting,
     in_force: InForce,
 }
 
@@ -180,9 +193,10 @@ impl StateMachine {
         let alarms = Alarms::read(&snapshot)?;
         let rules = Arc::new(rights::Rules::read(&snapshot)?);
         let standby = connection::standby(&snapshot)?;
+        let accounting = Accounting::read(&snapshot, head)?;
         drop(snapshot);
         in_force.settle(rules.clone());
-        Ok(StateMachine { storage, position, head, alarms, rules, standby, in_force })
+        Ok(StateMachine { storage, position, head, alarms, rules, standby, accounting, in_force })
     }
 
     pub fn position(&self) -> &Position {
@@ -215,8 +229,10 @@ impl StateMachine {
         let mut batch = snapshot.batch();
         let (mut head, mut alarms, mut membership) = (self.head, self.alarms.clone(), None);
         let (mut rules, mut standby) = (self.rules.clone(), self.standby.clone());
+        let mut accounting = self.accounting.clone();
         let mut applied = Vec::with_capacity(entries.len());
         for entry in entries {
+            let meter = accounting.meter();
             let effects = match entry.payload {
                 Payload::Blank => Ok(apply::Effects::done()),
                 Payload::Membership(members) => {
@@ -233,16 +249,21 @@ impl StateMachine {
                         alarms: &mut alarms,
                         rules: &mut rules,
                         standby: &mut standby,
+                        accounting: &mut accounting,
                         index: entry.id.index,
                     };
-                    apply::apply(state, command)?
+                    work::measure(meter.as_ref(), || apply::apply(state, command))?
                 }
             };
             if head.revision.get() > limit {
                 return Ok(Err(applied.len()));
             }
-            applied.push(Applied::new(effects, head.revision));
+            if let Ok(effects) = &effects {
+                accounting.track(&batch, head, effects)?;
+            }
+            applied.push(Applied::new(effects, head.revision, meter));
         }
+        accounting.store(&mut batch, head);
         batch.put_applied(last);
         if let Some((id, members)) = &membership {
             batch.put_membership(*id, members);
@@ -257,6 +278,7 @@ impl StateMachine {
             self.rules = rules;
         }
         (self.head, self.alarms, self.standby) = (head, alarms, standby);
+        self.accounting = accounting;
         self.position.applied = Some(last);
         self.position.membership = membership.or(self.position.membership.take());
         Ok(Ok(applied))
@@ -270,7 +292,12 @@ impl StateMachine {
 }
 
 impl Applied {
-    fn new(effects: Result<apply::Effects, Rejection>, revision: Revision) -> Applied {
+    fn new(
+        effects: Result<apply::Effects, Rejection>,
+        revision: Revision,
+        meter: Option<Meter>,
+    ) -> Applied {
+        let work = meter.map_or_else(Vec::new, |meter| meter.take());
         match effects {
             Ok(effects) => Applied {
                 reply: Ok(effects.reply),
@@ -281,6 +308,7 @@ impl Applied {
                 alarms_changed: effects.alarms_changed,
                 connections_changed: effects.connections_changed,
                 auth: effects.auth,
+                work,
             },
             Err(rejection) => Applied {
                 reply: Err(rejection),
@@ -291,6 +319,7 @@ impl Applied {
                 alarms_changed: false,
                 connections_changed: false,
                 auth: Vec::new(),
+                work,
             },
         }
     }

@@ -1,6 +1,7 @@
 //! The state on disk: one RocksDB, whose tables are all described in one file.
 
 pub mod tables;
+pub mod work;
 
 mod batch;
 mod census;

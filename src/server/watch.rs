@@ -23,6 +23,7 @@ mod history;
 mod key_index;
 #[cfg(test)]
 pub(crate) mod memory;
+mod metering;
 mod published;
 mod registry;
 mod responses;
@@ -37,6 +38,7 @@ use std::sync::{
 
 use tokio::sync::Semaphore;
 
+pub use metering::{Metering, ReplayTicket};
 pub use session::Session;
 pub(crate) use {stream::refusal::DUPLICATE_ID, watcher::NO_WATCHER};
 

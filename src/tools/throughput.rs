@@ -103,13 +103,13 @@ async fn apply(
         ThroughputClient::with_interceptor(channel, user).max_decoding_message_size(usize::MAX);
     for _ in 0..ATTEMPTS {
         let shown = client.show(ThroughputShowRequest {}).await.map_err(refused)?.into_inner();
-        let BudgetsSet { budgets, version } = shown.in_force.clone().unwrap_or_default();
+        let BudgetsSet { budgets, version, .. } = shown.in_force.clone().unwrap_or_default();
         let before = budgets.unwrap_or_default();
         let after = change.map_or_else(|| Ok(before.clone()), |it| it.of(before.clone()))?;
         if after == before {
             return Ok(shown);
         }
-        match client.set(BudgetsSet { budgets: Some(after), version }).await {
+        match client.set(BudgetsSet { budgets: Some(after), version, counted: None }).await {
             Err(status) if status.code() == Code::Aborted => {}
             set => return Ok(set.map_err(refused)?.into_inner()),
         }

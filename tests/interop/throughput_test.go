@@ -76,16 +76,16 @@ func TestRequestsAreToldTheirPriceAndCounted(t *testing.T) {
 	gone := &pb.DeleteRangeRequest{Key: list.Key, RangeEnd: list.RangeEnd}
 	expect(t, "a deletion", must(members.Charged(ctx, kv.DeleteRange, gone)), 87.0)
 	grant := pb.NewLeaseClient(client.ActiveConnection()).LeaseGrant
-	expect(t, "a lease", must(members.Charged(ctx, grant, &pb.LeaseGrantRequest{TTL: 9})), 1.0)
+	expect(t, "a lease", must(members.Charged(ctx, grant, &pb.LeaseGrantRequest{TTL: 9})), 2.9)
 	// A lease; a comparison, a put, and a strong list of one key.
 	lock := v3lockpb.NewLockClient(client.ActiveConnection()).Lock
-	expect(t, "a lock", int(must(members.Charged(ctx, lock, &v3lockpb.LockRequest{Name: []byte("lock")}))), 9)
+	expect(t, "a lock", int(must(members.Charged(ctx, lock, &v3lockpb.LockRequest{Name: []byte("lock")}))), 11)
 
 	page := page(t, w.Endpoints()[0]+"/metrics")
 	for _, series := range []string{
 		`TotalRequests_total{tenant="EtcdDB/shop",region="eastus",method="Put"} 11`,
 		`TotalRequestUnits_total{tenant="EtcdDB/shop",region="eastus",method="RangeStream"} 5001.`,
-		`TotalRequestUnits_total{tenant="EtcdDB/shop",region="eastus",method="Watch"} 2`,
+		`TotalRequestUnits_total{tenant="EtcdDB/shop",region="eastus",method="Watch"} 3`,
 		`ProvisionedThroughput{tenant="EtcdDB/shop",region="eastus"} 400`,
 		`orrery_throttled_seconds_total{tenant="EtcdDB/shop",region="eastus"} 0`,
 	} {

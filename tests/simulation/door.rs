@@ -18,7 +18,7 @@ use base::{
     },
     types::{LeaseId, MemberId, Revision},
 };
-use server::node::{self, Caller, Freshness, Method, Node, Serves, Who};
+use server::node::{self, Caller, Freshness, Node, Serves, Who};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -200,20 +200,20 @@ async fn handle(
     request: Request,
     closed: CancellationToken,
 ) -> Result<Reply, node::Error> {
-    let (caller, asker) = (Caller::default(), (&Who::default(), 0));
+    let (caller, who) = (Caller::default(), &Who::default());
     // Each costs what it is taken to cost in advance.
     drop(match &request {
-        Request::Put(put) => node.throughput.admit(asker, Method::Put, put).await?,
-        Request::Delete(delete) => {
-            node.throughput.admit(asker, Method::DeleteRange, delete).await?
-        }
-        Request::Txn(txn) => node.throughput.admit(asker, Method::Txn, txn).await?,
-        Request::Range(range, _) => node.throughput.admit(asker, Method::Range, range).await?,
+        Request::Put(put) => node.admission.admit(who, put).await?.charge,
+        Request::Delete(delete) => node.admission.admit(who, delete).await?.charge,
+        Request::Txn(txn) => node.admission.admit(who, txn).await?.charge,
+        Request::Range(range, _) => node.admission.admit(who, range).await?.charge,
         _ => None,
     });
     Ok(match request {
         Request::SetBudgets(budgets) => {
-            node.throughput.set(BudgetsSet { budgets: Some(budgets), version: 0 }).await?;
+            node.throughput
+                .set(BudgetsSet { budgets: Some(budgets), ..Default::default() })
+                .await?;
             Reply::Done
         }
         Request::Put(put) => Reply::Put(node.proposer.propose(&caller, put).await?),

@@ -26,8 +26,9 @@ use tower::{Layer, ServiceExt, service_fn};
 use super::Script;
 use crate::{
     grpc::{
-        gate::{self, Admission, Gate, ShortWay},
+        gate::{self, Gate, ShortWay},
         method,
+        readiness::Readiness,
         require_leader::Leadership,
         validate,
     },
@@ -103,7 +104,7 @@ pub fn run(input: &[u8]) {
 fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
     let (_leader, receiver) = watch::channel(Some(MemberId(1)));
     let gate = Arc::new(Gate {
-        admission: Admission {
+        readiness: Readiness {
             leadership: Leadership::new(receiver, || Duration::from_secs(1)),
             serves: Arc::new(|| Serves::Everybody),
         },

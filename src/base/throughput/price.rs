@@ -1,16 +1,24 @@
-//! What a request costs, from the request and its answer alone. docs/throughput.md has the table.
+//! The list price of a request, from the request and its response alone. The server charges more
+//! where the work in the store is worth more. docs/throughput.md has both tables.
 
-use std::{fmt, iter::Sum, ops::Add};
+use std::{
+    fmt,
+    iter::Sum,
+    ops::{Add, AddAssign},
+};
 
+use bytes::Bytes;
 use prost::encoding::message;
 
 use crate::proto::{
     etcdserverpb::{
-        Compare, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse, TxnRequest,
-        TxnResponse, compare::TargetUnion, request_op::Request, response_op::Response,
+        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, TxnRequest, TxnResponse, compare::TargetUnion, request_op::Request,
+        response_op::Response,
     },
     mvccpb::KeyValue,
 };
+use crate::types::KeyRange;
 
 /// Request units, in hundredths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,13 +29,60 @@ pub const ONE: Units = Units(100);
 
 /// Writing a key of up to a KiB; and changing or deleting one that is known to exist.
 const CREATE: u64 = 580;
-const REPLACE: u64 = 870;
+pub const REPLACE: u64 = 870;
 
 /// For each key that a list returns, and for each that is only counted.
 const LISTED: u64 = 5;
 const COUNTED: u64 = 1;
 
 const KIB: u64 = 1024;
+
+/// The list price of one operation, and the keys that it is about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Item {
+    /// `None` for an operation on no key, such as one on a lease.
+    pub keys: Option<KeyRange>,
+    pub units: Units,
+    /// Keys that it has deleted.
+    pub deleted: u64,
+}
+
+impl Item {
+    /// For a key or a range as the wire has it.
+    pub fn new(key: &Bytes, range_end: &Bytes, units: Units) -> Item {
+        Item { keys: Some(KeyRange::from_wire(key.clone(), range_end.clone())), units, deleted: 0 }
+    }
+
+    pub fn without_keys(units: Units) -> Item {
+        Item { keys: None, units, deleted: 0 }
+    }
+
+    pub fn of_range(request: &RangeRequest, response: Option<&RangeResponse>) -> Item {
+        Item::new(&request.key, &request.range_end, response.map_or(ONE, |it| range(request, it)))
+    }
+
+    /// `compared` as for [`put`].
+    pub fn of_put(
+        request: &PutRequest,
+        compared: &[Compare],
+        response: Option<&PutResponse>,
+    ) -> Item {
+        let returned = keys(true, response.map_or(&[], |it| it.prev_kv.as_slice()));
+        Item::new(&request.key, &Bytes::new(), put(request, compared) + returned)
+    }
+
+    pub fn of_delete(request: &DeleteRangeRequest, response: Option<&DeleteRangeResponse>) -> Item {
+        let deleted = response.map_or(0, |it| it.deleted.unsigned_abs());
+        let returned = keys(true, response.map_or(&[], |it| &it.prev_kvs));
+        let units = Units(REPLACE * deleted).max(ONE) + returned;
+        Item { deleted, ..Item::new(&request.key, &request.range_end, units) }
+    }
+
+    /// Whether it may be about more than one key.
+    pub fn is_scan(&self) -> bool {
+        matches!(self.keys, Some(KeyRange::Between(..) | KeyRange::From(_)))
+    }
+}
 
 /// A read. Keys that the answer lacks so far cost [`listed`] on top.
 pub fn range(request: &RangeRequest, answer: &RangeResponse) -> Units {
@@ -64,33 +119,39 @@ pub fn put(request: &PutRequest, compared: &[Compare]) -> Units {
     Units(each * size(request.key.len() + request.value.len()))
 }
 
-pub fn delete(answer: &DeleteRangeResponse) -> Units {
-    Units(REPLACE * answer.deleted.unsigned_abs()).max(ONE)
-}
-
-/// Without an answer, the least that it costs if its comparisons hold.
-pub fn txn(request: &TxnRequest, answer: Option<&TxnResponse>) -> Units {
-    let succeeded = answer.is_none_or(|answer| answer.succeeded);
-    let operations = if succeeded { &request.success } else { &request.failure };
-    let price = |(at, asked): (usize, &Option<Request>)| {
-        let answered = answer.and_then(|it| it.responses.get(at)?.response.as_ref());
-        match (asked, answered) {
-            (Some(Request::RequestPut(asked)), _) => put(asked, &request.compare),
-            (Some(Request::RequestRange(asked)), Some(Response::ResponseRange(it))) => {
-                range(asked, it)
-            }
-            (Some(Request::RequestDeleteRange(_)), Some(Response::ResponseDeleteRange(it))) => {
-                delete(it)
-            }
-            (Some(Request::RequestTxn(nested)), Some(Response::ResponseTxn(it))) => {
-                txn(nested, Some(it))
-            }
-            (Some(Request::RequestTxn(nested)), _) => txn(nested, None),
-            _ => ONE,
+/// The comparisons and operations of a transaction. Without a response, those of both branches,
+/// each at the least that it costs.
+pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<Item> {
+    let compared = &request.compare;
+    let mut items: Vec<_> =
+        compared.iter().map(|it| Item::new(&it.key, &it.range_end, ONE)).collect();
+    let branches = [(&request.success, true), (&request.failure, false)];
+    let taken =
+        branches.iter().filter(|(_, holds)| response.is_none_or(|it| it.succeeded == *holds));
+    for (at, operation) in taken.flat_map(|(operations, _)| operations.iter().enumerate()) {
+        macro_rules! result {
+            ($kind:ident) => {
+                match response.and_then(|it| it.responses.get(at)?.response.as_ref()) {
+                    Some(Response::$kind(result)) => Some(result),
+                    _ => None,
+                }
+            };
         }
-    };
-    let operations: Units = operations.iter().map(|it| &it.request).enumerate().map(price).sum();
-    (Units(ONE.0 * request.compare.len() as u64) + operations).max(ONE)
+        match &operation.request {
+            Some(Request::RequestRange(it)) => {
+                items.push(Item::of_range(it, result!(ResponseRange)))
+            }
+            Some(Request::RequestPut(it)) => {
+                items.push(Item::of_put(it, compared, result!(ResponsePut)))
+            }
+            Some(Request::RequestDeleteRange(it)) => {
+                items.push(Item::of_delete(it, result!(ResponseDeleteRange)));
+            }
+            Some(Request::RequestTxn(it)) => items.extend(txn(it, result!(ResponseTxn))),
+            None => {}
+        }
+    }
+    items
 }
 
 /// A response of a watch, by the bytes of its events.
@@ -118,6 +179,12 @@ impl Add for Units {
 
     fn add(self, other: Units) -> Units {
         Units(self.0 + other.0)
+    }
+}
+
+impl AddAssign for Units {
+    fn add_assign(&mut self, other: Units) {
+        self.0 += other.0;
     }
 }
 
@@ -155,7 +222,10 @@ mod tests {
             let compare = vec![Compare { key: "k".into(), target_union, ..Compare::default() }];
             let success = vec![RequestOp { request: Some(Request::RequestPut(written(500))) }];
             let request = TxnRequest { compare, success, failure: Vec::new() };
-            [None, Some(&TxnResponse::default())].map(|answer| txn(&request, answer).to_string())
+            let total = |answer: Option<&TxnResponse>| {
+                txn(&request, answer).iter().map(|it| it.units).sum::<Units>()
+            };
+            [None, Some(&TxnResponse::default())].map(|answer| total(answer).to_string())
         };
         assert_eq!([price(0), price(7)], [["6.80", "1.00"], ["9.70", "1.00"]]);
     }

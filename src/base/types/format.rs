@@ -25,6 +25,9 @@ impl Format {
     /// That of budgets of request units.
     pub const BUDGETS: Format = Format(5);
 
+    /// That of storage limits that are enforced when a command is applied.
+    pub const LIMITS: Format = Format(6);
+
     /// What this release knows.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 

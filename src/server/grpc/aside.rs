@@ -18,9 +18,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use crate::{
-    grpc::{kv::parts, status},
+    grpc::status,
     mvcc,
-    node::{self, giving_way},
+    node::{self, Meter, giving_way, measure},
 };
 
 /// Bytes from which encoding an answer costs more than handing it to another thread.
@@ -41,6 +41,7 @@ static TURNS: LazyLock<Semaphore> =
 pub(crate) async fn aside<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
+    let read = metered(read);
     match tokio::task::spawn_blocking(|| giving_way(read)).await {
         Ok(outcome) => Ok(outcome.map_err(node::Error::from)?),
         Err(_) => Err(status::read_panicked()),
@@ -52,6 +53,7 @@ pub(crate) async fn aside<T: Send + 'static>(
 pub(crate) async fn next_page<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
+    let read = metered(read);
     // A task, since the caller is polled only while its client reads, and would keep the turn.
     let reading = tokio::spawn(async {
         let turn = TURNS.acquire().await;
@@ -64,6 +66,12 @@ pub(crate) async fn next_page<T: Send + 'static>(
         }
     });
     AbortOnDropHandle::new(reading).await.map_err(|_| status::read_panicked())?
+}
+
+/// Lets a read count for the current request on whichever thread it runs.
+fn metered<T>(read: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let meter = Meter::current();
+    move || measure(meter.as_ref(), read)
 }
 
 /// Marks an answer for which [`encoded`] is worthwhile.
@@ -85,7 +93,7 @@ pub(crate) fn answer<T: Message>(message: T) -> Response<T> {
 /// The calls of a connection are one task: those behind an answer of 50 MB would have to wait long.
 pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
     if response.extensions().get::<Large>().is_none() {
-        return parts::completed(response);
+        return response;
     }
     response.map(|mut body| {
         let frames = tokio::task::spawn_blocking(move || {

@@ -1,7 +1,7 @@
 //! The Auth service: users, roles, permissions and tokens.
 //!
-//! Permission to change something is checked when the change is applied. Reads are linearizable, as
-//! in etcd, and checked in the same view.
+//! Permission to change something is checked at admission, and again when the change is applied.
+//! Reads are linearizable, as in etcd, and checked in the same view.
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status, async_trait};
@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status, async_trait};
 use crate::{
     auth::Rejection,
     grpc::{header::Header, metrics::Proposals, who},
-    node::{Credentials, Error, Freshness, Operation, Reader, Who},
+    node::{Admission, Credentials, Error, Freshness, Operation, Reader, Who},
     state_machine::View,
 };
 use base::{
@@ -39,6 +39,7 @@ pub(crate) struct Auth {
     pub(crate) proposals: Proposals,
     pub(crate) reader: Reader,
     pub(crate) credentials: Credentials,
+    pub(crate) admission: Admission,
     pub(crate) header: Header,
 }
 
@@ -166,7 +167,7 @@ impl auth_server::Auth for Auth {
     ) -> Result<Response<AuthUserGetResponse>, Status> {
         let (who, AuthUserGetRequest { name }) = (who::of(&request), request.into_inner());
         let view = self.view().await?;
-        self.credentials.check(&who, &view, |judge| judge.of_user(&name)).await?;
+        self.admission.check(&who, &view, |judge| judge.of_user(&name)).await?;
         let user = view.user(&name).map_err(Error::from)?;
         let user = user.ok_or_else(|| Error::from(Rejection::UserNotFound))?;
         let header = self.header_of(&view);
@@ -178,7 +179,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
         let view = self.view().await?;
-        self.credentials.check(&who::of(&request), &view, |judge| judge.root()).await?;
+        self.admission.check(&who::of(&request), &view, |judge| judge.root()).await?;
         let users = view.users().map_err(Error::from)?.into_iter();
         let users = users.map(|user| text(&user.name)).collect();
         Ok(Response::new(AuthUserListResponse { header: self.header_of(&view), users }))
@@ -190,7 +191,7 @@ impl auth_server::Auth for Auth {
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
         let (who, AuthRoleGetRequest { role: name }) = (who::of(&request), request.into_inner());
         let view = self.view().await?;
-        self.credentials.check(&who, &view, |judge| judge.of_role(&name)).await?;
+        self.admission.check(&who, &view, |judge| judge.of_role(&name)).await?;
         let role = view.role(&name).map_err(Error::from)?;
         let role = role.ok_or_else(|| Error::from(Rejection::RoleNotFound))?;
         let perm = if name == ROOT { vec![everything()] } else { role.key_permission };
@@ -202,7 +203,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
         let view = self.view().await?;
-        self.credentials.check(&who::of(&request), &view, |judge| judge.root()).await?;
+        self.admission.check(&who::of(&request), &view, |judge| judge.root()).await?;
         let roles = view.roles().map_err(Error::from)?.into_iter();
         let roles = roles.map(|role| text(&role.name)).collect();
         Ok(Response::new(AuthRoleListResponse { header: self.header_of(&view), roles }))
@@ -222,8 +223,8 @@ impl Auth {
     where
         O: Operation<Reply = Revision>,
     {
-        let caller = self.credentials.caller(who).await?;
-        Ok(self.header.at(self.proposals.propose(&caller, change).await?))
+        let permit = self.admission.admit_root(who).await?;
+        Ok(self.header.at(self.proposals.propose(&permit, change).await?))
     }
 
     /// Checks the caller before a password is hashed: only root may make this member work that
@@ -234,7 +235,7 @@ impl Auth {
         }
         let who = who::of(request);
         let view = self.reader.view(Freshness::Linearizable).await?;
-        self.credentials.check(&who, &view, |judge| judge.root()).await
+        self.admission.check(&who, &view, |judge| judge.root()).await
     }
 
     async fn view(&self) -> Result<View, Error> {

@@ -11,8 +11,8 @@ use tokio_util::task::TaskTracker;
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use crate::{
-    grpc::{kv::Kv, lease::Lease, metered, who},
-    node::{Method, Node, Throughput, WatchHub, WatchSession},
+    grpc::{admission::tell, admitted_kv::AdmittedKv, kv::Kv, lease::Lease},
+    node::{Node, Permit, WatchHub, WatchSession},
 };
 use base::{
     proto::etcdserverpb::{
@@ -20,26 +20,26 @@ use base::{
         ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, kv_server::Kv as _,
         lease_server::Lease as _,
     },
-    throughput::price::{self, Units},
+    throughput::price::Units,
 };
+
+type AdmittedTxn = (Permit, Request<TxnRequest>);
 
 /// The services that a client within this server can use. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Services(Arc<Shared>);
 
 struct Shared {
-    kv: Kv,
+    kv: AdmittedKv,
     lease: Lease,
     hub: WatchHub,
-    throughput: Throughput,
     last: TaskTracker,
 }
 
 impl Services {
     /// The member waits for `last` before it stops.
-    pub(crate) fn new(kv: Kv, lease: Lease, node: &Node, last: TaskTracker) -> Services {
-        let (hub, throughput) = (node.watch.clone(), node.throughput.clone());
-        Services(Arc::new(Shared { kv, lease, hub, throughput, last }))
+    pub(crate) fn new(kv: AdmittedKv, lease: Lease, node: &Node, last: TaskTracker) -> Services {
+        Services(Arc::new(Shared { kv, lease, hub: node.watch.clone(), last }))
     }
 
     /// A client with the rights of the request's caller.
@@ -53,8 +53,8 @@ impl Services {
     }
 }
 
-/// Sends requests in a caller's name. They are checked and counted, and their headers filled in, as
-/// if they came from outside; but they never wait for a budget.
+/// Sends requests in a caller's name. They are admitted and paid for, and their headers filled in,
+/// as if they came from outside.
 #[derive(Clone)]
 pub(crate) struct Client {
     services: Services,
@@ -72,34 +72,35 @@ impl Client {
 
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
         // It watches only here.
-        self.services.0.kv.passage.check_here(&range)?;
-        let answer = self.services.0.kv.range(self.request(range.clone())).await?.into_inner();
-        self.pay(Method::Range, &range.key, || price::range(&range, &answer)).await;
-        Ok(answer)
+        self.kv().passage.check_here(&range)?;
+        Ok(self.received(self.services.0.kv.range(self.request(range)).await?))
     }
 
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
-        self.services.0.kv.passage.check_here(&txn)?;
-        let answer = self.services.0.kv.txn(self.request(txn.clone())).await?.into_inner();
-        let key = txn.compare.first().map_or(&[][..], |compare| &compare.key);
-        self.pay(Method::Txn, key, || price::txn(&txn, Some(&answer))).await;
-        Ok(answer)
+        self.run(self.admit(txn).await?).await
+    }
+
+    /// The first half of [`Client::txn`], which may be given up without any effect.
+    pub(crate) async fn admit(&self, txn: TxnRequest) -> Result<AdmittedTxn, Status> {
+        self.kv().passage.check_here(&txn)?;
+        let request = self.request(txn);
+        Ok((self.services.0.kv.admit_txn(&request).await?, request))
+    }
+
+    /// The second half.
+    pub(crate) async fn run(&self, (permit, request): AdmittedTxn) -> Result<TxnResponse, Status> {
+        Ok(self.received(Box::pin(self.services.0.kv.run_txn(permit, request)).await?))
     }
 
     pub(crate) async fn delete(&self, key: Bytes) -> Result<DeleteRangeResponse, Status> {
-        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        let answer = self.services.0.kv.delete_range(self.request(delete)).await?.into_inner();
-        self.pay(Method::DeleteRange, &key, || price::delete(&answer)).await;
-        Ok(answer)
+        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        Ok(self.received(self.services.0.kv.delete_range(self.request(delete)).await?))
     }
 
     /// Returns the id of a new lease.
     pub(crate) async fn grant(&self, ttl_secs: i64) -> Result<i64, Status> {
         let grant = LeaseGrantRequest { ttl: ttl_secs, id: 0 };
-        let granted = self.services.0.lease.lease_grant(self.request(grant)).await?;
-        // That service has counted it.
-        self.spent.fetch_add(price::ONE.0, Ordering::Relaxed);
-        Ok(granted.into_inner().id)
+        Ok(self.received(self.services.0.lease.lease_grant(self.request(grant)).await?).id)
     }
 
     pub(crate) fn watch(&self, create: WatchCreateRequest) -> WatchSession {
@@ -108,26 +109,27 @@ impl Client {
 
     /// Fills in a header, except for its revision.
     pub(crate) fn fill(&self, header: &mut Option<ResponseHeader>) {
-        self.services.0.kv.header.fill(header);
+        self.kv().header.fill(header);
     }
 
     /// The answer to the caller, with the price of all its requests if those are priced.
     pub(crate) fn answer<A>(&self, message: A) -> Response<A> {
         let mut answer = Response::new(message);
-        if self.services.0.throughput.is_on() {
-            metered::tell(Units(self.spent.load(Ordering::Relaxed)), answer.metadata_mut());
+        if self.services.0.kv.calls.admission.has_budgets() {
+            tell(Units(self.spent.load(Ordering::Relaxed)), answer.metadata_mut());
         }
         answer
     }
 
-    async fn pay(&self, method: Method, key: &[u8], price: impl FnOnce() -> Units) {
-        let throughput = &self.services.0.throughput;
-        if throughput.is_on() {
-            let payer = Box::pin(throughput.payer(&who::of(&self.request(())))).await;
-            let price = price();
-            self.spent.fetch_add(price.0, Ordering::Relaxed);
-            payer.charge(method, Some(key)).iter_mut().for_each(|charge| charge.pay(price));
-        }
+    /// Adds the price of a response to that of the call.
+    fn received<A>(&self, response: Response<A>) -> A {
+        let price = response.extensions().get::<Units>().copied().unwrap_or_default();
+        self.spent.fetch_add(price.0, Ordering::Relaxed);
+        response.into_inner()
+    }
+
+    fn kv(&self) -> &Kv {
+        &self.services.0.kv.kv.kv
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

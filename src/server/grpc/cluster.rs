@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::{
     grpc::{header::Header, validate, who},
-    node::{Credentials, Membership, Standing},
+    node::{Admission, Membership, Standing},
 };
 use base::{
     proto::etcdserverpb::{
@@ -17,7 +17,7 @@ use base::{
 
 pub(crate) struct Cluster {
     pub(crate) membership: Membership,
-    pub(crate) credentials: Credentials,
+    pub(crate) admission: Admission,
     pub(crate) header: Header,
 }
 
@@ -68,7 +68,7 @@ impl cluster_server::Cluster for Cluster {
         let who = who::of(&request);
         let members = self.membership.list(request.into_inner().linearizable).await?;
         // By now this member may have heard that authentication is enabled.
-        self.credentials.require(&who, Standing::User).await?;
+        self.admission.require(&who, Standing::User).await?;
         let header = self.header.without_revision();
         Ok(Response::new(MemberListResponse { header, members }))
     }

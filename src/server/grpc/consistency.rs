@@ -23,7 +23,7 @@ use self::{
 };
 use crate::{
     grpc::who,
-    node::{Consistency, Credentials, Error, Fresh, Freshness, Node, Reader, StatusHandle},
+    node::{Admission, Consistency, Error, Fresh, Freshness, Node, Reader, StatusHandle},
 };
 use base::types::{Identity, Level, Revision};
 
@@ -161,7 +161,7 @@ struct Shared {
     listens: bool,
     identity: Identity,
     status: StatusHandle,
-    credentials: Credentials,
+    admission: Admission,
 }
 
 impl Levels {
@@ -183,7 +183,7 @@ impl Levels {
             listens,
             identity: node.identity,
             status: node.status.clone(),
-            credentials: node.credentials.clone(),
+            admission: node.admission.clone(),
         }))
     }
 
@@ -239,10 +239,10 @@ impl Levels {
 
     /// The identity's default comes first, then the listener's, then the member's.
     async fn default<T>(&self, request: &Request<T>) -> Result<Consistency, Error> {
-        let Shared { defaults, credentials, .. } = &*self.0;
+        let Shared { defaults, admission, .. } = &*self.0;
         if !defaults.identities.is_empty() {
             let who = who::of(request);
-            let caller = credentials.caller(&who).await?;
+            let caller = admission.authenticate(&who).await?;
             let name = match caller.user.as_str() {
                 "" => who.common_name.as_deref().unwrap_or_default(),
                 user => user,

@@ -8,7 +8,8 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
     client::{Client, Services},
-    queue::{self, Queue, Refused, created_at, found, get, only, put},
+    queue::{self, Queue, created_at, found, get, only, put},
+    refusal::Refused,
     status,
 };
 use base::proto::{

@@ -1,7 +1,6 @@
 //! What every call passes through: which callers are served at all, how large a message may be,
 //! when a call must end, and what is counted.
 
-mod deadline;
 mod frames;
 mod operations;
 mod packed;
@@ -23,88 +22,20 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-pub(crate) use self::deadline::timeout;
 use self::packed::Encoding;
 pub use self::short::ShortWay;
 use crate::{
     grpc::{
         Metrics,
-        method::{self, Access, Learner, Method},
-        require_leader::{self, Leadership},
-        stats, who,
+        deadline::timeout,
+        method::{self, Access, Method},
+        readiness::Readiness,
+        refusal::Refusal,
+        require_leader, stats, who,
     },
-    node::{self, Serves, Standing, Who},
+    node::{self, Standing, Who},
     settings::Settings,
 };
-
-/// Why a call is not served, whatever it asks for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    NoLeader,
-    NotSupportedForLearner,
-    /// Other members have the keys.
-    Witness,
-    /// A majority of the voters has other keys.
-    Diverged,
-    ClientApiVersion,
-    Stopped,
-    MessageTooLarge {
-        size: usize,
-        limit: usize,
-    },
-    /// The client's own timeout has passed.
-    TooLate,
-    /// Messages are compressed in an unknown way.
-    UnknownEncoding(String),
-    UnpackedTooLarge {
-        limit: usize,
-    },
-    NotUnpacked(String),
-    UnknownMethod {
-        service: String,
-        /// `None` if the service is unknown, too.
-        method: Option<String>,
-    },
-}
-
-/// Whether this member may serve a call in its present state.
-#[derive(Clone)]
-pub(crate) struct Admission {
-    pub(crate) leadership: Leadership,
-    pub(crate) serves: Arc<dyn Fn() -> Serves + Send + Sync>,
-}
-
-impl Admission {
-    fn admit(&self, method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
-        let is_served = match (self.serves)() {
-            Serves::Everybody => true,
-            Serves::AsLearner => method.learner != Learner::Refuses,
-            Serves::Nobody => method.is_about_the_cluster(),
-            Serves::Diverged => !method.serves_data(),
-        };
-        if !is_served {
-            self.voter_only()?;
-        }
-        let version = headers.get("client-api-version");
-        if version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err()) {
-            return Err(Refusal::ClientApiVersion);
-        }
-        if require_leader::is_asked(headers) && !self.leadership.has_leader() {
-            return Err(Refusal::NoLeader);
-        }
-        Ok(())
-    }
-
-    /// For requests that a learner may not answer.
-    pub(crate) fn voter_only(&self) -> Result<(), Refusal> {
-        match (self.serves)() {
-            Serves::Everybody => Ok(()),
-            Serves::AsLearner => Err(Refusal::NotSupportedForLearner),
-            Serves::Nobody => Err(Refusal::Witness),
-            Serves::Diverged => Err(Refusal::Diverged),
-        }
-    }
-}
 
 /// Refuses a caller without the standing that a call needs.
 pub(crate) type LetIn =
@@ -114,7 +45,7 @@ pub(crate) type LetIn =
 type EndOfCall = Pin<Box<dyn Future<Output = Refusal> + Send>>;
 
 pub(crate) struct Gate {
-    pub(crate) admission: Admission,
+    pub(crate) readiness: Readiness,
     pub(crate) settings: Settings,
     pub(crate) metrics: Metrics,
     pub(crate) let_in: LetIn,
@@ -137,7 +68,7 @@ impl Gate {
     async fn call(self: Arc<Self>, position: usize, request: Request, next: Next) -> Response {
         let method = &method::ALL[position];
         let call = response::Call::start(self.clone(), position, request.headers());
-        if let Err(refusal) = self.admission.admit(method, request.headers()) {
+        if let Err(refusal) = self.readiness.check(method, request.headers()) {
             return call.answer(Status::from(refusal).into_http(), None);
         }
         if let Access::Needs(standing) = method.access {
@@ -200,7 +131,7 @@ impl Gate {
         }
         let stopped = method.is_endless().then(|| self.stopping.clone().cancelled_owned());
         let needs_leader = method.kind.is_stream() && require_leader::is_asked(headers);
-        let lost_leader = needs_leader.then(|| self.admission.leadership.lost_leader());
+        let lost_leader = needs_leader.then(|| self.readiness.leadership.lost_leader());
         Some(Box::pin(async move {
             tokio::select! {
                 () = if_any(stopped) => Refusal::Stopped,

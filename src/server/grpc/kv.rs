@@ -1,4 +1,4 @@
-//! The KV service.
+//! Carries out requests of the KV service that have been admitted.
 
 mod chunks;
 mod outside;
@@ -8,7 +8,7 @@ mod read_only;
 use std::{sync::Arc, time::Instant};
 
 use futures::FutureExt;
-use tonic::{Request, Response, Status, async_trait};
+use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use self::{
@@ -20,54 +20,51 @@ use crate::{
     grpc::{
         aside::{self, aside},
         consistency::{Asked, Facts, Levels},
-        gate::Admission,
         header::Header,
         metrics::Proposals,
+        readiness::Readiness,
         validate, who,
     },
     mvcc,
-    node::{
-        Credentials, Error, Fresh, Freshness, Passage, Reader, Who, requests::spans, space::cost,
-    },
+    node::{Admission, Error, Fresh, Freshness, Passage, Permit, Reader, Who, requests::spans},
     settings::Settings,
     state_machine::View,
 };
 use base::{
     proto::etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_server,
+        PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
     },
     telemetry::METERS,
     types::{RequestKind, Revision},
 };
 
 pub(crate) use chunks::Messages;
-pub(crate) use read_only::{is_read_only, is_serializable};
+pub(crate) use read_only::is_read_only;
 
 #[derive(Clone)]
 pub(crate) struct Kv {
     pub(crate) proposals: Proposals,
     pub(crate) reader: Reader,
     pub(crate) passage: Passage,
-    pub(crate) credentials: Credentials,
     pub(crate) admission: Admission,
+    pub(crate) readiness: Readiness,
     pub(crate) header: Header,
     pub(crate) levels: Levels,
     pub(crate) settings: Settings,
 }
 
-#[async_trait]
-impl kv_server::Kv for Kv {
+impl Kv {
     /// A call from within this server must read at most one key: a long answer gets its keys only
     /// on the way out.
-    async fn range(
+    pub(crate) async fn range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
         let asked = self.levels.of(&request, request.get_ref().serializable).await?;
         let (who, range) = (who::of(&request), request.into_inner());
         if !asked.is_local() {
-            self.admission.voter_only()?;
+            self.readiness.voter_only()?;
         }
         validate::range(&range)?;
         if self.passage.side(&range)? == Side::There {
@@ -83,12 +80,10 @@ impl kv_server::Kv for Kv {
         Ok(answer)
     }
 
-    type RangeStreamStream = Messages;
-
-    async fn range_stream(
+    pub(crate) async fn range_stream(
         &self,
         request: Request<RangeRequest>,
-    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+    ) -> Result<Response<Messages>, Status> {
         let asked = self.levels.of(&request, request.get_ref().serializable).await?;
         let (who, range) = (who::of(&request), request.into_inner());
         validate::range_stream(&range)?;
@@ -106,48 +101,45 @@ impl kv_server::Kv for Kv {
         Ok(answer)
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let (who, put) = (who::of(&request), request.into_inner());
-        let cost = cost::put(&put);
-        self.proposals.admit(cost).await?;
-        validate::put(&put, &self.settings)?;
-        self.proposals.check_alarm(cost).await?;
-        let caller = self.credentials.caller(&who).await?;
-        let mut response = self.proposals.propose(&caller, put).await?;
+    pub(crate) async fn put(
+        &self,
+        permit: &Permit,
+        request: Request<PutRequest>,
+    ) -> Result<Response<PutResponse>, Status> {
+        let put = request.into_inner();
+        let mut response = self.proposals.propose(permit, put).await?;
         self.header.fill(&mut response.header);
         Ok(Response::new(response))
     }
 
-    async fn delete_range(
+    pub(crate) async fn delete_range(
         &self,
+        permit: &Permit,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let (who, delete) = (who::of(&request), request.into_inner());
-        validate::delete_range(&delete, &self.settings)?;
-        let caller = self.credentials.caller(&who).await?;
-        let mut response = self.proposals.propose(&caller, delete).await?;
+        let delete = request.into_inner();
+        let mut response = self.proposals.propose(permit, delete).await?;
         self.header.fill(&mut response.header);
         Ok(Response::new(response))
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    pub(crate) async fn txn(
+        &self,
+        permit: &Permit,
+        request: Request<TxnRequest>,
+    ) -> Result<Response<TxnResponse>, Status> {
         // A transaction that may change something is always evaluated on the newest state.
         let asked = match read_only::is_serializable(request.get_ref()) {
             Some(serializable) => Some(self.levels.of(&request, serializable).await?),
             None => None,
         };
-        let (who, txn) = (who::of(&request), request.into_inner());
-        let cost = cost::txn(&txn);
-        self.proposals.admit(cost).await?;
-        validate::txn(&txn, &self.settings)?;
         let Some(asked) = asked else {
-            validate::size(&txn, &self.settings)?;
-            self.proposals.check_alarm(cost).await?;
-            let caller = self.credentials.caller(&who).await?;
-            let mut response = self.proposals.propose(&caller, txn).await?;
+            let txn = request.into_inner();
+            let mut response = self.proposals.propose(permit, txn).await?;
             self.header.fill(&mut response.header);
             return Ok(aside::answer(response));
         };
+        let (who, txn) = (who::of(&request), request.into_inner());
         if self.passage.side(&txn)? == Side::There {
             return Box::pin(self.txn_there(&who, txn)).await;
         }
@@ -159,23 +151,20 @@ impl kv_server::Kv for Kv {
         Ok(answer)
     }
 
-    async fn compact(
+    pub(crate) async fn compact(
         &self,
+        permit: &Permit,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let (who, compact) = (who::of(&request), request.into_inner());
-        validate::compact(&compact, &self.settings)?;
-        let caller = self.credentials.caller(&who).await?;
-        let revision = self.proposals.propose(&caller, compact).await?;
+        let compact = request.into_inner();
+        let revision = self.proposals.propose(permit, compact).await?;
         if compact.physical && !self.passage.has_prefix() {
             let floor = Revision::from_wire(compact.revision).unwrap_or(Revision::BEFORE_ALL);
             self.reader.compacted(floor).await?;
         }
         Ok(Response::new(CompactionResponse { header: self.header.at(revision) }))
     }
-}
 
-impl Kv {
     fn views(&self) -> Views {
         let reader = self.reader.clone();
         Arc::new(move || {
@@ -214,7 +203,7 @@ impl Kv {
         let facts = Facts { revision: view.keys().revision(), staleness };
         // This member may have learned of a prefix only now.
         self.passage.check_here(&range)?;
-        self.credentials.check(who, &view, |judge| judge.range(&range)).await?;
+        self.admission.check(who, &view, |judge| judge.range(&range)).await?;
         let turn = parts::turn(parts::needs_all(&range)).await;
         let begun = Instant::now();
         let read = if range.range_end.is_empty() {
@@ -256,7 +245,7 @@ impl Kv {
         let Fresh { view, staleness } = self.view(asked).await?;
         let facts = Facts { revision: view.keys().revision(), staleness };
         self.passage.check_here(&txn)?;
-        self.credentials.check(who, &view, |judge| judge.txn(&txn)).await?;
+        self.admission.check(who, &view, |judge| judge.txn(&txn)).await?;
         let needs_all = read_only::ranges(&txn).any(parts::needs_all);
         let turn = parts::turn(needs_all).await;
         let read = if read_only::is_short(&txn) {

@@ -4,14 +4,18 @@ mod keep_alive;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream::BoxStream};
+use prost::Message;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::{
     auth::Access,
-    grpc::{header::Header, metered, metrics::Proposals, validate, who},
-    node::{
-        Credentials, Error, Freshness, Method, Node, Passage, Reader, Throughput, Who, space::cost,
+    grpc::{
+        admission::{CallAdmission, charged},
+        header::Header,
+        metrics::Proposals,
+        validate, who,
     },
+    node::{Error, Freshness, Node, Passage, Reader, Who},
     state_machine::Judge,
 };
 use base::{
@@ -21,7 +25,7 @@ use base::{
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server,
     },
     telemetry::METERS,
-    throughput::price,
+    throughput::price::{self, Item},
     types::LeaseId,
 };
 
@@ -30,8 +34,7 @@ pub(crate) struct Lease {
     proposals: Proposals,
     passage: Passage,
     reader: Reader,
-    credentials: Credentials,
-    throughput: Throughput,
+    calls: CallAdmission,
     header: Header,
 }
 
@@ -41,25 +44,25 @@ impl lease_server::Lease for Lease {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let (who, grant) = (who::of(&request), request.into_inner());
-        self.proposals.admit(cost::LEASE).await?;
-        self.proposals.check_alarm(cost::LEASE).await?;
-        validate::lease_grant(&grant)?;
-        let caller = self.credentials.caller(&who).await?;
-        let mut response = self.proposals.propose(&caller, grant).await?;
-        self.header.fill(&mut response.header);
-        Ok(self.answer(&who, response).await)
+        let permit = self.calls.admit(&request, validate::lease_grant(request.get_ref())).await?;
+        let call = |permit| async move {
+            let mut response = self.proposals.propose(&permit, request.into_inner()).await?;
+            self.header.fill(&mut response.header);
+            Ok(Response::new(response))
+        };
+        charged(permit, call, |_| Vec::new()).await
     }
 
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let (who, revoke) = (who::of(&request), request.into_inner());
-        validate::lease_revoke(&revoke)?;
-        let caller = self.credentials.caller(&who).await?;
-        let revision = self.proposals.propose(&caller, revoke).await?;
-        Ok(self.answer(&who, LeaseRevokeResponse { header: self.header.at(revision) }).await)
+        let permit = self.calls.admit(&request, validate::lease_revoke(request.get_ref())).await?;
+        let call = |permit| async move {
+            let revision = self.proposals.propose(&permit, request.into_inner()).await?;
+            Ok(Response::new(LeaseRevokeResponse { header: self.header.at(revision) }))
+        };
+        charged(permit, call, |_| Vec::new()).await
     }
 
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
@@ -79,6 +82,40 @@ impl lease_server::Lease for Lease {
     }
 
     async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
+        let permit = self.calls.admit(&request, Ok(())).await?;
+        charged(permit, |_| self.time_to_live(request), |it| listed(it, it.get_ref().keys.len()))
+            .await
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> Result<Response<LeaseLeasesResponse>, Status> {
+        let permit = self.calls.admit(&request, Ok(())).await?;
+        charged(permit, |_| self.list(request), |it| listed(it, it.get_ref().leases.len())).await
+    }
+}
+
+/// The price of a response that lists keys or leases.
+fn listed(response: &Response<impl Message>, count: usize) -> Vec<Item> {
+    vec![Item::without_keys(price::listed(false, count, response.get_ref().encoded_len()))]
+}
+
+impl Lease {
+    pub(crate) fn new(
+        node: &Node,
+        proposals: Proposals,
+        header: Header,
+        calls: CallAdmission,
+    ) -> Lease {
+        let (passage, reader) = (node.passage.clone(), node.reader.clone());
+        Lease { proposals, passage, reader, calls, header }
+    }
+
+    async fn time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
@@ -102,10 +139,10 @@ impl lease_server::Lease for Lease {
             },
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
         };
-        Ok(self.answer(&who, response).await)
+        Ok(Response::new(response))
     }
 
-    async fn lease_leases(
+    async fn list(
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
@@ -115,55 +152,18 @@ impl lease_server::Lease for Lease {
             judge.user()?;
             ids.iter().try_for_each(|id| judge.lease_keys(id.get(), Access::Read))
         };
-        self.credentials.check(&who, &view, may).await?;
+        self.calls.admission.check(&who, &view, may).await?;
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.get() }).collect();
         let header = self.header.now().await?;
-        Ok(self.answer(&who, LeaseLeasesResponse { header, leases }).await)
-    }
-}
-
-impl Lease {
-    pub(crate) fn new(node: &Node, proposals: Proposals, header: Header) -> Lease {
-        let (passage, reader) = (node.passage.clone(), node.reader.clone());
-        let (credentials, throughput) = (node.credentials.clone(), node.throughput.clone());
-        Lease { proposals, passage, reader, credentials, throughput, header }
-    }
-
-    /// Nothing about leases waits for a budget; it is only counted.
-    async fn answer<A>(&self, who: &Who, message: A) -> Response<A> {
-        let mut answer = Response::new(message);
-        if self.throughput.is_on() {
-            let charge = Box::pin(self.throughput.payer(who)).await.charge(Method::Lease, None);
-            metered::pay(charge, price::ONE, answer.metadata_mut());
-        }
-        answer
+        Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
 
     /// Keys attached to a lease, if the caller may read all of them.
     async fn keys(&self, who: &Who, id: LeaseId) -> Result<Vec<Bytes>, Error> {
         let view = self.reader.view(Freshness::Linearizable).await?;
         let may = |judge: Judge<'_>| judge.lease_keys(id.get(), Access::Read);
-        self.credentials.check(who, &view, may).await?;
+        self.calls.admission.check(who, &view, may).await?;
         Ok(view.lease_keys(id)?)
-    }
-
-    /// Renewing a lease keeps its keys, so the caller must be allowed to write them.
-    async fn may_renew(&self, who: &Who, id: i64) -> Result<(), Error> {
-        if !self.credentials.is_enabled()? {
-            return Ok(());
-        }
-        let may = |judge: Judge<'_>| {
-            judge.user()?;
-            judge.lease_keys(id, Access::Write)
-        };
-        // As in etcd, a member whose applying stalls decides by the permissions that it has.
-        let view = self.reader.view_unless_stalled().await?;
-        if self.credentials.check(who, &view, may).await.is_ok() {
-            return Ok(());
-        }
-        // The permission may have been granted by an entry that was not applied yet.
-        let view = self.reader.view(Freshness::Linearizable).await?;
-        self.credentials.check(who, &view, may).await
     }
 
     /// A lease that is gone has 0 seconds left; this is an answer, not an error, and the stream
@@ -171,12 +171,15 @@ impl Lease {
     async fn renew(&self, who: &Who, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         // Before the renewal, or a client could see it succeed at a revision past the revocation.
         let header = self.header.now().await?;
-        self.may_renew(who, id).await?;
+        let (admission, renewal) = (&self.calls.admission, LeaseKeepAliveRequest { id });
+        admission.check_renewal(who, &renewal).await?;
+        if let Some(mut charge) = admission.admit(who, &renewal).await?.charge {
+            charge.pay(&[]);
+        }
         let ttl = match LeaseId::from_wire(id) {
             Some(id) => self.passage.keep_alive(id).await?,
             None => None,
         };
-        let response = LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) };
-        Ok(self.answer(who, response).await.into_inner())
+        Ok(LeaseKeepAliveResponse { header, id, ttl: ttl.unwrap_or(0) })
     }
 }

@@ -5,7 +5,8 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
     client::{Client, Services},
-    queue::{self, Queue, Refused, created_at, found, get, only, put},
+    queue::{self, Queue, created_at, found, get, only, put},
+    refusal::Refused,
     status,
 };
 use base::proto::{
@@ -46,6 +47,7 @@ async fn lock(client: &Client, name: &[u8], lease: i64) -> Result<LockResponse, 
         success: vec![put(&key, Bytes::new(), lease), get(queue.oldest())],
         failure: vec![get(only(&key)), get(queue.oldest())],
     };
+    let entry = queue.entry(&key);
     let (joined, mut place) = queue.join(key.clone(), txn).await?;
     if found(&joined, 1).is_none_or(|holder| holder.create_revision == place.created()) {
         place.keep();
@@ -54,7 +56,7 @@ async fn lock(client: &Client, name: &[u8], lease: i64) -> Result<LockResponse, 
     place.turn().await?;
     // The caller's own lease may have ended while it waited; the lock then belongs to the next in
     // the queue.
-    let own = client.range(only(&key)).await?;
+    let own = client.range(entry).await?;
     place.keep();
     if own.kvs.is_empty() {
         return Err(Refused::SessionExpired.into());

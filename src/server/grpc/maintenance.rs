@@ -13,7 +13,7 @@ use crate::{
         aside::aside, downgrade::downgrade, header::Header, metrics::Proposals, saved, version, who,
     },
     node::{
-        self, Credentials, Downgrades, Error, Freshness, Membership, Node, Reader, Saver, Space,
+        self, Admission, Downgrades, Error, Freshness, Membership, Node, Reader, Saver, Space,
         Standing, StatusHandle,
     },
 };
@@ -40,7 +40,7 @@ pub(crate) struct Maintenance {
     space: Space,
     saver: Saver,
     passage: node::Passage,
-    credentials: Credentials,
+    admission: Admission,
     header: Header,
 }
 
@@ -55,7 +55,7 @@ impl Maintenance {
             space: node.space.clone(),
             saver: node.saver.clone(),
             passage: node.passage.clone(),
-            credentials: node.credentials.clone(),
+            admission: node.admission.clone(),
             header,
         }
     }
@@ -103,7 +103,7 @@ impl maintenance_server::Maintenance for Maintenance {
             Ok(AlarmAction::Get) => Standing::User,
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) | Err(_) => Standing::CurrentRoot,
         };
-        self.credentials.require(&who, standing).await?;
+        self.admission.require(&who, standing).await?;
         let mut response = match action {
             Ok(AlarmAction::Get) => {
                 let view = self.reader.view(Freshness::Linearizable).await?;
@@ -112,8 +112,8 @@ impl maintenance_server::Maintenance for Maintenance {
                 AlarmResponse { header: self.header.at(view.keys().revision()), alarms }
             }
             Ok(AlarmAction::Activate | AlarmAction::Deactivate) => {
-                let caller = self.credentials.caller(&who).await?;
-                self.proposals.propose(&caller, request).await?
+                let permit = self.admission.admit_root(&who).await?;
+                self.proposals.propose(&permit, request).await?
             }
             Err(_) => AlarmResponse { header: self.header.now().await?, alarms: Vec::new() },
         };

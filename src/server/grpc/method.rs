@@ -32,7 +32,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Learner {
     Serves,
-    /// The request decides, so the service asks [`Admission`](crate::grpc::gate::Admission) itself.
+    /// The request decides, so the service asks `Readiness` itself.
     Depends,
     Refuses,
 }

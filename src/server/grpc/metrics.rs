@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::{
     grpc::method,
-    node::{Caller, Error, Node, Operation, Passage, Space},
+    node::{Error, Node, Operation, Passage, Permit},
     source,
 };
 use base::telemetry::Histogram;
@@ -184,33 +184,21 @@ fn family(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Cou
 #[derive(Clone)]
 pub(crate) struct Proposals {
     passage: Passage,
-    space: Space,
     metrics: Metrics,
 }
 
 impl Proposals {
     pub(crate) fn new(node: &Node, metrics: Metrics) -> Proposals {
-        let (passage, space) = (node.passage.clone(), node.space.clone());
-        Proposals { passage, space, metrics }
-    }
-
-    /// Refuses what costs more than is left of the quota, before it is checked any further.
-    pub(crate) async fn admit(&self, cost: u64) -> Result<(), Error> {
-        self.space.admit(cost).await
-    }
-
-    /// Refuses anything that takes space while there is an alarm about missing space.
-    pub(crate) async fn check_alarm(&self, cost: u64) -> Result<(), Error> {
-        self.space.check_alarm(cost).await
+        Proposals { passage: node.passage.clone(), metrics }
     }
 
     pub(crate) async fn propose<O: Operation>(
         &self,
-        caller: &Caller,
+        permit: &Permit,
         operation: O,
     ) -> Result<O::Reply, Error> {
         let _pending = Pending::start(&self.metrics.proposals_pending);
-        let outcome = self.passage.propose(caller, operation).await;
+        let outcome = self.passage.propose(permit.caller(), operation).await;
         match &outcome {
             // A rejection is an answer.
             Ok(_) | Err(Error::Rejected(_) | Error::Source(source::Error::Refused { .. })) => {}

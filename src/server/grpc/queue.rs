@@ -32,17 +32,6 @@ const SESSION_TTL_SECS: i64 = 60;
 /// How long giving up a place may take, since a member that stops waits for it.
 const LEAVING: Duration = Duration::from_secs(5);
 
-/// Why there is no lock or no leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
-    /// The caller's key was gone when its turn came: the lease ended, or the key was deleted.
-    SessionExpired,
-    NotLeader,
-    NoLeader,
-    /// The request does not name the leader.
-    LeaderMissing,
-}
-
 pub(crate) struct Queue {
     client: Client,
     /// The prefix of all keys of the queue; ends with `/`.
@@ -68,6 +57,12 @@ impl Queue {
         self.one_by_creation(SortOrder::Ascend)
     }
 
+    /// The request for one key, in the shape that rate limits know as part of a lock.
+    pub(crate) fn entry(&self, key: &Bytes) -> RangeRequest {
+        let range_end = [&key[..], &[0]].concat().into();
+        RangeRequest { key: key.clone(), range_end, ..self.oldest() }
+    }
+
     /// Watches everything that happens in the queue from `revision` on.
     pub(crate) fn watch(&self, revision: i64) -> WatchSession {
         self.client.watch(WatchCreateRequest {
@@ -85,8 +80,9 @@ impl Queue {
         key: Bytes,
         txn: TxnRequest,
     ) -> Result<(TxnResponse, Place), Status> {
+        let admitted = self.client.admit(txn).await?;
         node::uncancelled(async move {
-            let joined = self.client.txn(txn).await?;
+            let joined = self.client.run(admitted).await?;
             let on_drop = if joined.succeeded { OnDrop::LeaveUnlessFirst } else { OnDrop::Keep };
             let place = Place { queue: self, key, created: joined_at(&joined), on_drop };
             Ok((joined, place))

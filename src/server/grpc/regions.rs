@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::{
     grpc::{header::Header, who},
-    node::{self, Credentials, Node, Survivors},
+    node::{self, Admission, Node, Survivors},
 };
 use base::proto::region::{
     Account, RegionsChangeResponse, RegionsConfigureRequest, RegionsFailoverRequest,
@@ -16,7 +16,7 @@ use base::proto::region::{
 pub(crate) struct Regions {
     regions: node::Regions,
     survivors: Survivors,
-    credentials: Credentials,
+    admission: Admission,
     header: Header,
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn service(node: &Node, header: &Header, largest: usize) -> RegionsSe
     let regions = Regions {
         regions: node.regions.clone(),
         survivors: node.survivors.clone(),
-        credentials: node.credentials.clone(),
+        admission: node.admission.clone(),
         header: header.clone(),
     };
     RegionsServer::new(regions).max_decoding_message_size(largest)
@@ -73,7 +73,7 @@ impl regions_server::Regions for Regions {
         request: Request<RegionsForceRecoverRequest>,
     ) -> Result<Response<RegionsForceRecoverResponse>, Status> {
         let (who, request) = (who::of(&request), request.into_inner());
-        self.credentials.require_root(&who, &request.user, &request.password).await?;
+        self.admission.require_root(&who, &request.user, &request.password).await?;
         let left = self.survivors.recover(request.accept_data_loss).await?;
         let header = self.header.without_revision();
         Ok(Response::new(RegionsForceRecoverResponse { header, ..left }))

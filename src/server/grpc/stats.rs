@@ -9,18 +9,19 @@ use std::{
 
 use axum::extract::ConnectInfo;
 use prost::Message;
-use tonic::{Extensions, Request, Response, Status, async_trait};
+use tonic::{Extensions, Request, Response, Status};
 use tracing::{debug, warn};
 
 use crate::{
     grpc::kv::{Kv, is_read_only, parts},
+    node::Permit,
     settings::Settings,
 };
 use base::{
     proto::etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-        PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, kv_server,
-        request_op, response_op,
+        PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
+        response_op,
     },
     telemetry,
 };
@@ -149,9 +150,8 @@ pub(crate) struct Told {
     pub(crate) settings: Settings,
 }
 
-#[async_trait]
-impl kv_server::Kv for Told {
-    async fn range(
+impl Told {
+    pub(crate) async fn range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
@@ -174,19 +174,14 @@ impl kv_server::Kv for Told {
         answer
     }
 
-    type RangeStreamStream = <Kv as kv_server::Kv>::RangeStreamStream;
-
-    async fn range_stream(
+    pub(crate) async fn put(
         &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        self.kv.range_stream(request).await
-    }
-
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        permit: &Permit,
+        request: Request<PutRequest>,
+    ) -> Result<Response<PutResponse>, Status> {
         let call = Call::of("Put", &request);
         let asked = request.get_ref().clone();
-        let answer = self.kv.put(request).await;
+        let answer = self.kv.put(permit, request).await;
         call.tell(self.settings.warning_unary_request_duration, || Stats {
             request_count: 1,
             request_size: size(&asked),
@@ -197,13 +192,14 @@ impl kv_server::Kv for Told {
         answer
     }
 
-    async fn delete_range(
+    pub(crate) async fn delete_range(
         &self,
+        permit: &Permit,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let call = Call::of("DeleteRange", &request);
         let asked = request.get_ref().clone();
-        let answer = self.kv.delete_range(request).await;
+        let answer = self.kv.delete_range(permit, request).await;
         call.tell(self.settings.warning_unary_request_duration, || Stats {
             request_count: 0,
             request_size: size(&asked),
@@ -214,10 +210,14 @@ impl kv_server::Kv for Told {
         answer
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    pub(crate) async fn txn(
+        &self,
+        permit: &Permit,
+        request: Request<TxnRequest>,
+    ) -> Result<Response<TxnResponse>, Status> {
         let call = Call::of("Txn", &request);
         let asked = request.get_ref().clone();
-        let answer = self.kv.txn(request).await;
+        let answer = self.kv.txn(permit, request).await;
         if is_read_only(&asked) {
             call.tell_slow_read(
                 self.settings.warning_apply_duration,
@@ -242,12 +242,13 @@ impl kv_server::Kv for Told {
         answer
     }
 
-    async fn compact(
+    pub(crate) async fn compact(
         &self,
+        permit: &Permit,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
         let call = Call::of("Compact", &request);
-        let answer = self.kv.compact(request).await;
+        let answer = self.kv.compact(permit, request).await;
         call.end(self.settings.warning_unary_request_duration);
         answer
     }

@@ -13,7 +13,11 @@ use tonic::{Code, Status, metadata::MetadataMap};
 
 use crate::{
     cluster,
-    grpc::{consistency::Wrong, gate::Refusal, queue::Refused, validate::Invalid},
+    grpc::{
+        consistency::Wrong,
+        refusal::{Refusal, Refused},
+        validate::Invalid,
+    },
     mvcc, node,
     state_machine::Rejection,
 };
@@ -84,9 +88,6 @@ impl From<node::Error> for Status {
                 return Status::new(Code::FailedPrecondition, why.to_string());
             }
             Error::Refused(why) => return Status::new(Code::FailedPrecondition, why),
-            Error::OverLimit { .. } => {
-                return Status::resource_exhausted(format!("etcdserver: {error}"));
-            }
             Error::Source(error) => return made(connect::of_source(error)),
         };
         Status::new(code, text)
@@ -140,6 +141,12 @@ fn of_rejection(rejection: &Rejection) -> Status {
         Rejection::Auth(rejection) => auth::of_rejection(*rejection),
         Rejection::Region(rejection) => {
             return Status::new(region::code(rejection), rejection.to_string());
+        }
+        Rejection::OverLimit { prefix, amount } => {
+            return Status::resource_exhausted(format!(
+                "etcdserver: the keys under {prefix} would exceed their limit of {amount}; \
+                 deletions are admitted"
+            ));
         }
         Rejection::BudgetsChanged => {
             (Code::Aborted, "etcdserver: the budgets have changed meanwhile")

@@ -26,7 +26,7 @@ type Shown = Result<Response<ThroughputResponse>, Status>;
 #[async_trait]
 impl throughput_server::Throughput for Throughput {
     async fn show(&self, _: Request<ThroughputShowRequest>) -> Shown {
-        let shown = self.throughput.show().await?;
+        let shown = self.throughput.show(node::Freshness::Linearizable).await?;
         Ok(Response::new(ThroughputResponse { header: self.header.without_revision(), ..shown }))
     }
 

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{
-    Stream, StreamExt, TryStreamExt,
+    Stream, StreamExt,
     stream::{self, BoxStream},
 };
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
@@ -27,8 +27,8 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use self::sides::Sides;
 use crate::{
     connection::Side,
-    grpc::{consistency::Levels, header::Header, metered, status, who},
-    node::{self, Credentials, Node, Passage, Reader, Throughput, WatchHub, WatchSession, Who},
+    grpc::{consistency::Levels, header::Header, status, who},
+    node::{self, Admission, Node, Passage, Reader, WatchHub, WatchSession, Who},
 };
 use base::{
     proto::etcdserverpb::{
@@ -52,10 +52,9 @@ pub(crate) struct Watch {
     hub: WatchHub,
     reader: Reader,
     passage: Passage,
-    throughput: Throughput,
     header: Header,
     levels: Levels,
-    credentials: Credentials,
+    admission: Admission,
     /// Responses to clients that accept fragments stay below this.
     response_bytes_max: usize,
     /// After this time, an idle watcher that asked for it is told its progress.
@@ -69,10 +68,9 @@ pub(crate) fn service(node: &Node, (header, levels): (&Header, &Levels)) -> Watc
         hub: node.watch.clone(),
         reader: node.reader.clone(),
         passage: node.passage.clone(),
-        throughput: node.throughput.clone(),
         header: header.clone(),
         levels: levels.clone(),
-        credentials: node.credentials.clone(),
+        admission: node.admission.clone(),
         response_bytes_max: largest,
         progress_interval: node.settings.watch_progress_notify_interval.max(PROGRESS_INTERVAL_MIN),
         opened: Arc::default(),
@@ -96,18 +94,17 @@ impl watch_server::Watch for Watch {
         let interval = interval(self.progress_interval, opened);
         let header = self.header.clone();
         let fill = move |response: &mut Option<ResponseHeader>| header.fill(response);
-        let (credentials, who) = (self.credentials.clone(), who::of(&request));
+        let (admission, who) = (self.admission.clone(), who::of(&request));
         let (passage, sides) = (self.passage.clone(), Sides::of(&self.passage));
-        let payer = self.throughput.payer(&who).await;
+        let session = session.metered(admission.payer(&who).await);
         let has_sides = sides.is_some();
         let judge = async move |create: &WatchCreateRequest| {
-            judge(&credentials, &who, create).await?;
+            judge(&admission, &who, create).await?;
             // This member may not have known of a prefix when the stream was opened.
             if has_sides { Ok(()) } else { Ok(passage.check_here(create)?) }
         };
         let responses = responses((session, sides), request.into_inner(), interval, fill, judge);
-        let count = move |it: &WatchResponse| metered::count_events(&payer, it);
-        Ok(Response::new(responses.inspect_ok(count).boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 }
 
@@ -119,10 +116,9 @@ fn interval(period: Duration, nth: u32) -> Interval {
     interval
 }
 
-/// As in etcd, permission is checked only once: a watcher continues if its user loses the right to
-/// read.
+/// Admits a watcher.
 async fn judge(
-    credentials: &Credentials,
+    admission: &Admission,
     who: &Who,
     create: &WatchCreateRequest,
 ) -> Result<(), Status> {
@@ -133,7 +129,7 @@ async fn judge(
     // An empty key stands for the smallest one.
     let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
     let range = KeyRange::from_wire(key, create.range_end.clone());
-    Ok(credentials.may_watch(who, &range).await?)
+    Ok(admission.admit_watcher(who, create, &range).await?)
 }
 
 /// The state of a stream.

@@ -1,7 +1,8 @@
 //! How a call identifies its caller.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
+use axum::extract::ConnectInfo;
 use http::{Extensions, HeaderMap};
 
 use crate::node::Who;
@@ -10,6 +11,10 @@ use crate::node::Who;
 /// extensions of each request on the connection.
 #[derive(Clone, Debug)]
 pub struct CommonName(pub Arc<str>);
+
+/// The same for a client of the JSON gateway. As in etcd it authenticates nobody.
+#[derive(Clone, Debug)]
+struct GatewayName(Arc<str>);
 
 /// The metadata that clients and gateways send a token in.
 const TOKEN: [&str; 2] = ["token", "authorization"];
@@ -24,8 +29,25 @@ pub(crate) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Who {
     let token = token.map(|value| String::from_utf8_lossy(value.as_bytes()));
     let token = token.map(|text| text.strip_prefix("Bearer ").unwrap_or(&text).to_owned());
     let by_gateway = headers.contains_key(GATEWAY);
-    let name = extensions.get::<CommonName>().filter(|_| !by_gateway);
-    Who { token, common_name: name.map(|CommonName(name)| Arc::clone(name)) }
+    let name = extensions.get::<CommonName>().map(|it| &it.0);
+    Who {
+        token,
+        common_name: name.filter(|_| !by_gateway).cloned(),
+        certificate: name.or_else(|| extensions.get::<GatewayName>().map(|it| &it.0)).cloned(),
+        address: extensions.get::<ConnectInfo<SocketAddr>>().map(|it| it.0),
+    }
+}
+
+/// What the JSON gateway passes on about the connection of its client.
+pub(crate) fn for_gateway(received: &Extensions) -> Extensions {
+    let mut passed = Extensions::new();
+    if let Some(CommonName(name)) = received.get() {
+        passed.insert(GatewayName(Arc::clone(name)));
+    }
+    if let Some(address) = received.get::<ConnectInfo<SocketAddr>>() {
+        passed.insert(*address);
+    }
+    passed
 }
 
 /// The caller of a request as a service gets it.
@@ -45,9 +67,21 @@ mod tests {
         let mut extensions = Extensions::new();
         extensions.insert(CommonName("client".into()));
         let who = of_call(&headers.collect(), &extensions);
-        let expected =
-            Who { token: token.map(str::to_owned), common_name: name.map(|name| name.into()) };
+        let expected = Who {
+            token: token.map(str::to_owned),
+            common_name: name.map(|name| name.into()),
+            certificate: Some("client".into()),
+            address: None,
+        };
         assert_eq!(who, expected);
+    }
+
+    #[test]
+    fn at_the_gateway_a_certificate_selects_a_tenant_but_no_user() {
+        let mut extensions = Extensions::new();
+        extensions.insert(CommonName("root".into()));
+        let who = of_call(&HeaderMap::new(), &for_gateway(&extensions));
+        assert_eq!(who, Who { certificate: Some("root".into()), ..Who::default() });
     }
 
     #[test]

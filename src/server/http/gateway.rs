@@ -2,7 +2,7 @@
 //!
 //! Each request becomes a call of the services in this process, through the same gate as all
 //! others: limits, metrics and permissions are handled there. Only messages are translated here. A
-//! caller is identified only by the token in `Authorization`, never by a certificate.
+//! caller is authenticated only by the token in `Authorization`; a certificate selects its tenant.
 
 mod call;
 mod failure;

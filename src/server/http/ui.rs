@@ -43,7 +43,7 @@ async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Res
         who.token.as_deref().and_then(|it| STANDARD.decode(it.strip_prefix("Basic ")?).ok());
     let login = String::from_utf8(basic.unwrap_or_default()).unwrap_or_default();
     let (name, password) = login.split_once(':').unwrap_or_default();
-    let mut response = match node.credentials.require_root(&who, name, password).await {
+    let mut response = match node.admission.require_root(&who, name, password).await {
         Ok(()) => next.run(request).await,
         Err(_) => {
             let refusal = text(

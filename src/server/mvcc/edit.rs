@@ -9,6 +9,7 @@ use super::{
 use crate::storage::{
     Batch, Error, KeyChange, Rows,
     tables::{self, Table, VersionRow},
+    work::{self, Work},
 };
 use base::{
     proto::mvccpb::{Event, KeyValue},
@@ -76,6 +77,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     pub fn put_as(&mut self, mut kv: KeyValue, previous: Option<Version>) {
         let at = self.next();
         kv.value = stored(kv.value);
+        work::note(&kv.key, Work { bytes_written: kv.value.len() as u64, ..Work::default() });
         if previous.is_none() {
             self.batch.count(KeyChange { revision: at.main, key: kv.key.clone(), by: 1 });
         }
@@ -90,6 +92,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     /// Deletes a key, which must exist.
     pub fn delete(&mut self, key: Bytes) {
         let at = self.next();
+        work::note(&key, Work { keys_deleted: 1, ..Work::default() });
         self.batch.count(KeyChange { revision: at.main, key: key.clone(), by: -1 });
         self.put_version(&key, VersionRow::Tombstone { sub: at.sub });
         let row = history::encode_tombstone(key.clone());

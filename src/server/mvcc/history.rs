@@ -7,6 +7,7 @@ use super::{Change, Error, Head, Version, index};
 use crate::storage::{
     self, Rows,
     tables::{self, Table},
+    work::{self, Work},
 };
 use base::{
     proto::mvccpb::{Event, KeyValue, event::EventType},
@@ -85,7 +86,8 @@ pub(super) fn delete_event(key: Bytes, at: Revision) -> Event {
     Event { r#type: EventType::Delete.into(), kv: Some(kv), prev_kv: None }
 }
 
-pub(super) fn history(
+/// See [`super::View::history`].
+pub fn history(
     rows: &dyn Rows,
     head: Head,
     ranges: &[KeyRange],
@@ -113,6 +115,8 @@ pub(super) fn history(
         }
         newest = at.main;
         bytes += key.len() + row.len();
+        // Whose rows are passed over does not matter: the reader pays.
+        work::note(&[], Work::row(row.len()));
         if let Some(event) = event_in(ranges, at.main, row)? {
             match changes.last_mut() {
                 Some(change) if change.revision == at.main => change.events.push(event),

@@ -9,6 +9,7 @@ use super::history;
 use crate::storage::{
     Caching, Cursor, End, Error, Neighbours, Rows, Snapshot,
     tables::{self, Table, VersionRow},
+    work::{self, Work},
 };
 use base::{
     proto::mvccpb::KeyValue,
@@ -110,7 +111,9 @@ fn rows_apart(earlier: SubRevision, later: SubRevision) -> i64 {
 
 fn decode_change(at: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {
     let missing = || Table::Revisions.corrupt(format!("{at:?} is missing"));
-    Ok(history::decode(row.ok_or_else(missing)?)?.kv)
+    let kv = history::decode(row.ok_or_else(missing)?)?.kv;
+    work::note(&kv.key, Work::seek(kv.key.len() + kv.value.len()));
+    Ok(kv)
 }
 
 /// The version of a key that was current at a revision; `None` if the key did not exist.
@@ -124,6 +127,7 @@ pub(super) fn newest(
     key: &[u8],
     at: Revision,
 ) -> Result<Option<(Revision, VersionRow)>, Error> {
+    work::note(key, Work::seek(key.len()));
     let key = tables::escaped(key);
     let Some((main, row)) = rows.newest_version(&key, at)? else { return Ok(None) };
     Ok(Some((main, decode(&row)?)))
@@ -157,6 +161,7 @@ impl<'a> Live<'a> {
             }
             KeyRange::From(start) => (start, rows.cursor(Table::Versions)),
         };
+        work::note(start, Work { scans: 1, ..Work::default() });
         cursor.seek(&tables::escaped(start))?;
         Ok(Live(Source::Many(Box::new(Walk { cursor, at, key: Vec::new() }))))
     }
@@ -208,7 +213,7 @@ impl Walk<'_> {
 
     /// Goes to the first row at or after `target`.
     fn skip_to(&mut self, target: &[u8]) -> Result<(), Error> {
-        if !step_past(&mut self.cursor, |row| row < target)? {
+        if !step_past(&mut self.cursor, &self.key, |row| row < target)? {
             self.cursor.seek(target)?;
         }
         Ok(())
@@ -217,7 +222,7 @@ impl Walk<'_> {
     /// Goes to the first row of the next key.
     fn skip_key(&mut self) -> Result<(), Error> {
         // No escaped key is the prefix of another.
-        if !step_past(&mut self.cursor, |row| row.starts_with(&self.key))? {
+        if !step_past(&mut self.cursor, &self.key, |row| row.starts_with(&self.key))? {
             self.cursor.seek(&tables::behind(&self.key))?;
         }
         Ok(())
@@ -225,9 +230,15 @@ impl Walk<'_> {
 }
 
 /// Leaves the current row and the unwanted ones after it; false if there are too many to step over.
-fn step_past(cursor: &mut Cursor<'_>, is_unwanted: impl Fn(&[u8]) -> bool) -> Result<bool, Error> {
+/// `key` is the escaped key of those rows.
+fn step_past(
+    cursor: &mut Cursor<'_>,
+    key: &[u8],
+    is_unwanted: impl Fn(&[u8]) -> bool,
+) -> Result<bool, Error> {
     for _ in 0..NEAR {
         cursor.step()?;
+        work::note_escaped(key, Work::row(key.len()));
         if !cursor.key().is_some_and(&is_unwanted) {
             return Ok(true);
         }

@@ -4,10 +4,11 @@
 //! proposed: hashing a password takes some fifty milliseconds, on a thread of its own.
 
 mod jwt;
+mod options;
 mod password;
 mod simple;
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use tokio::{
 };
 
 pub use self::jwt::{Error as JwtError, Files as JwtFiles, Jwt};
+pub use self::options::{Options, TokenKind};
 pub(crate) use self::simple::Tokens;
 use self::{password::Passwords, simple::Token};
 use crate::{
@@ -30,7 +32,6 @@ use crate::{
         },
     },
     raft::Raft,
-    settings::Settings,
     state_machine::{Denied, InForce, Judge, Reply, View},
     storage::Storage,
 };
@@ -51,48 +52,10 @@ pub struct Who {
     pub token: Option<String>,
     /// The name in a certificate that has been verified; empty if it has none.
     pub common_name: Option<Arc<str>>,
-}
-
-/// What the flags say about credentials.
-#[derive(Clone)]
-pub struct Options {
-    pub tokens: TokenKind,
-    /// etcd's bcrypt-cost: the hash of a password takes two to the power of this many rounds.
-    pub bcrypt_cost: u32,
-    /// Whether the name in a client's certificate is that of a user: etcd's client-cert-auth.
-    pub by_common_name: bool,
-}
-
-/// What a token is.
-#[derive(Clone)]
-pub enum TokenKind {
-    /// No tokens: users authenticate by certificate alone.
-    None,
-    /// A secret that all members remember until it has not been used for `ttl`.
-    Simple { ttl: Duration },
-    /// Signed, and valid wherever the key is.
-    Jwt(Arc<Jwt>),
-}
-
-impl Default for Options {
-    fn default() -> Options {
-        let Settings { auth_token_ttl, bcrypt_cost, .. } = Settings::default();
-        Options {
-            tokens: TokenKind::Simple { ttl: Duration::from_secs(auth_token_ttl) },
-            bcrypt_cost: bcrypt_cost.try_into().expect("the default is small"),
-            by_common_name: false,
-        }
-    }
-}
-
-impl Options {
-    /// How long a simple token is remembered.
-    pub(crate) fn token_ttl(&self) -> Duration {
-        match self.tokens {
-            TokenKind::Simple { ttl } => ttl,
-            TokenKind::None | TokenKind::Jwt(_) => Duration::ZERO,
-        }
-    }
+    /// The same also where it authenticates nobody, as at the JSON gateway. It selects the tenant.
+    pub certificate: Option<Arc<str>>,
+    /// The client's end of the connection, if the listener knows it.
+    pub address: Option<SocketAddr>,
 }
 
 /// What a caller must be for a call to be allowed.
@@ -153,7 +116,7 @@ impl Credentials {
     ///
     /// # Errors
     /// The token is not valid, or the store can't be read.
-    pub async fn caller(&self, who: &Who) -> Result<Caller, Error> {
+    pub(super) async fn caller(&self, who: &Who) -> Result<Caller, Error> {
         let Parts { in_force, storage, .. } = self.parts();
         if !in_force.now(storage)?.state().enabled {
             return Ok(Caller::default());
@@ -168,7 +131,7 @@ impl Credentials {
     ///
     /// # Errors
     /// It may not, the token is not valid, or the store can't be read.
-    pub async fn require(&self, who: &Who, standing: Standing) -> Result<(), Error> {
+    pub(super) async fn require(&self, who: &Who, standing: Standing) -> Result<(), Error> {
         match standing {
             Standing::Anybody | Standing::User => {}
             Standing::Root => self.introduced_in_time().await?,
@@ -224,7 +187,7 @@ impl Credentials {
     ///
     /// # Errors
     /// See [`Credentials::require_root`].
-    pub async fn require_to_force(
+    pub(super) async fn require_to_force(
         &self,
         who: &Who,
         name: &str,
@@ -247,7 +210,12 @@ impl Credentials {
     ///
     /// # Errors
     /// It is not, the password is wrong, or the store can't be read.
-    pub async fn require_root(&self, who: &Who, name: &str, password: &str) -> Result<(), Error> {
+    pub(super) async fn require_root(
+        &self,
+        who: &Who,
+        name: &str,
+        password: &str,
+    ) -> Result<(), Error> {
         let Parts { in_force, storage, reader, .. } = self.parts();
         if name.is_empty() || !in_force.now(storage)?.state().enabled {
             // Where a majority is lost, no other member can tell this one more than it knows.
@@ -262,7 +230,7 @@ impl Credentials {
     ///
     /// # Errors
     /// It may not, the token is not valid, or the store can't be read.
-    pub async fn may_watch(&self, who: &Who, range: &KeyRange) -> Result<(), Error> {
+    pub(super) async fn may_watch(&self, who: &Who, range: &KeyRange) -> Result<(), Error> {
         // The right is not checked again while the watch lasts.
         self.until_introduced().await?;
         let Parts { in_force, storage, .. } = self.parts();
@@ -277,7 +245,7 @@ impl Credentials {
     ///
     /// # Errors
     /// It may not, the token is not valid, or the store can't be read.
-    pub async fn check(
+    pub(super) async fn check(
         &self,
         who: &Who,
         view: &View,
@@ -295,6 +263,22 @@ impl Credentials {
             }
         };
         Ok(may(view.judge(&rules, caller.asker()))?)
+    }
+
+    /// Whether the permissions that this member has now allow something.
+    pub(super) fn allows_now(
+        &self,
+        caller: &Caller,
+        may: impl FnOnce(Judge<'_>) -> Result<(), Denied>,
+    ) -> Result<bool, Error> {
+        let Parts { in_force, storage, .. } = self.parts();
+        Ok(may(Judge::new(&*in_force.now(storage)?, caller.asker(), &storage.snapshot())).is_ok())
+    }
+
+    /// Whether no user or role has changed since the caller was authenticated.
+    pub(super) fn is_current(&self, caller: &Caller) -> Result<bool, Error> {
+        let state = self.parts().in_force.now(&self.parts().storage)?.state();
+        Ok(!state.enabled || state.revision == caller.auth_revision)
     }
 
     /// Whether a caller may have a command carried out elsewhere, by the rules of a view.

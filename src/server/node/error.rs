@@ -80,8 +80,6 @@ pub enum Error {
     /// Of a request that a standby has passed on.
     #[error("the source: {0}")]
     Source(#[from] source::Error),
-    #[error("the keys under {prefix} would exceed their limit of {limit}; deletions are admitted")]
-    OverLimit { prefix: String, limit: String },
     /// An order about a connected cluster or about budgets, in one sentence.
     #[error("{0}")]
     Refused(String),

@@ -5,14 +5,20 @@
 //! (`shares.rs`). A request waits before anything of it has happened, so all that the store
 //! promises holds as it does for a slow client.
 
+mod allowances;
+mod bill;
 mod bucket;
+mod charge;
 mod exchange;
 mod lanes;
 mod limits;
+mod priced;
 mod shares;
 mod tenant;
 mod tenants;
+mod watches;
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::{
     Arc, PoisonError, RwLock,
     atomic::{AtomicBool, Ordering},
@@ -20,23 +26,28 @@ use std::sync::{
 
 use tokio::sync::watch;
 
-pub use lanes::{Lane, Priced};
-pub use tenant::{Charge, Method};
+pub use charge::Charge;
+pub use lanes::Lane;
+pub use priced::{Method, Priced};
 
-use self::{limits::Limits, tenants::Tenants};
+use self::{
+    charge::Demand,
+    tenants::{Payers, Tenants},
+};
 use crate::{
     cluster::Members,
     node::{
-        Credentials, Error, Freshness, Who,
+        Error, Freshness, Who,
         leader::formats::FormatKeeper,
         requests::{propose::Proposer, read::Reader},
     },
     raft::Raft,
-    watch::WatchHub,
+    state_machine::budgets,
 };
 use base::{
     proto::{
         command::command::Operation,
+        etcdserverpb::RangeRequest,
         throughput::{BudgetsSet, ThroughputResponse, UsageAsked, UsageReply},
     },
     types::{Format, MemberId},
@@ -49,7 +60,6 @@ pub struct Throughput(Arc<Shared>);
 struct Shared {
     parts: Parts,
     ledger: Ledger,
-    limits: Limits,
 }
 
 /// What this member's clients use. It holds nothing else, since the parts that need other members'
@@ -62,10 +72,13 @@ pub(crate) struct Ledger {
 }
 
 /// A caller as it was known at one moment: a stream may outlast its token, and the budgets.
+#[derive(Clone)]
 pub struct Payer {
     ledger: Ledger,
     user: String,
     certificate: Option<Arc<str>>,
+    /// A hash of its address.
+    connection: u64,
 }
 
 pub(crate) struct Parts {
@@ -75,8 +88,6 @@ pub(crate) struct Parts {
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
     pub(crate) reader: Reader,
-    pub(crate) hub: WatchHub,
-    pub(crate) credentials: Credentials,
     pub(crate) formats: FormatKeeper,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) budgets: watch::Receiver<Arc<BudgetsSet>>,
@@ -104,10 +115,9 @@ impl Ledger {
 }
 
 impl Payer {
-    /// `None` while nothing is priced, which costs one look.
-    pub fn charge(&self, method: Method, key: Option<&[u8]>) -> Option<Charge> {
-        let tenants = self.ledger.tenants()?;
-        Some(Charge::free(tenants.of(&self.user, self.certificate.as_deref(), key), method))
+    /// `None` while nothing is priced.
+    fn payers(&self) -> Option<Payers> {
+        Some(self.ledger.tenants()?.payers(&self.user, self.certificate.as_deref()))
     }
 }
 
@@ -117,11 +127,10 @@ impl Throughput {
         parts: Parts,
         ledger: Ledger,
     ) -> (Throughput, impl Future<Output = ()> + Send + 'static) {
-        let handle = Throughput(Arc::new(Shared { parts, ledger, limits: Limits::default() }));
+        let handle = Throughput(Arc::new(Shared { parts, ledger }));
         let own = handle.clone();
         let work = async move {
-            let Shared { parts, ledger, limits } = &*own.0;
-            tokio::join!(exchange::run(parts, ledger), limits.keep(parts));
+            tokio::join!(exchange::run(&own.0.parts, &own.0.ledger), own.upgrade_limits());
         };
         (handle, work)
     }
@@ -131,73 +140,81 @@ impl Throughput {
         self.0.ledger.is_on()
     }
 
-    /// Waits for as long as a request must. `flow` tells its connection from others. `None` while
-    /// nothing is priced.
+    /// The payer for an authenticated caller.
+    pub(in crate::node) fn payer(&self, who: &Who, user: &str) -> Payer {
+        let (user, certificate) = (user.to_owned(), who.certificate.clone());
+        Payer { ledger: self.0.ledger.clone(), user, certificate, connection: hash(who.address) }
+    }
+
+    /// Waits for as long as an authorised request must. `None` while nothing is priced.
     ///
     /// # Errors
-    /// Too many wait already, or it would exceed a limit. Nothing of it has happened.
-    pub async fn admit(
+    /// Too many wait already. Nothing of the request has happened.
+    pub(in crate::node) async fn acquire<R: Priced>(
         &self,
-        (who, flow): (&Who, u64),
-        method: Method,
-        request: &impl Priced,
+        payer: &Payer,
+        request: &R,
     ) -> Result<Option<Charge>, Error> {
-        let Some(tenants) = self.0.ledger.tenants() else { return Ok(None) };
-        let mut key = None;
-        request.each_range(&mut |named, _| key = key.take().or_else(|| Some(named.clone())));
-        let tenant = tenants.of(&self.user(who).await, who.common_name.as_deref(), key.as_deref());
-        if !tenants.budgets.observe {
-            self.0.limits.check(&self.0.parts.reader, request).await?;
+        let Some(payers) = payer.payers() else { return Ok(None) };
+        let (mut lane, estimate) = (lane(request), request.estimate());
+        if matches!(lane, Lane::NodeLease | Lane::Heartbeat)
+            && let Some(key) = estimate.first().and_then(|it| Some(it.keys.as_ref()?.start()))
+        {
+            let tenant = payers.tenant(payers.of_key(key));
+            if !tenant.bucket.is_open() && self.is_large(key).await? {
+                lane = Lane::Ordinary;
+            } else if lane == Lane::NodeLease
+                && !tenant.allowances.is_first_renewal(hash((key, R::METHOD as u8)))
+            {
+                lane = Lane::Heartbeat;
+            }
         }
-        let least = request.least();
-        let passed = match lane(request) {
-            Lane::Free => Some(Charge::free(tenant.clone(), method)),
-            Lane::Vital => Charge::at_once(tenants.heartbeats(), method, least),
-            Lane::Budget => None,
-        };
-        if passed.is_some() {
-            return Ok(passed);
-        }
-        let waits = (!tenants.budgets.observe).then(|| (flow, request.encoded_len()));
-        Charge::in_turn(tenant, method, least, waits).await.map(Some)
+        let queued_as = (payer.connection, request.encoded_len());
+        let demand =
+            Demand { method: R::METHOD, lane, estimate, floor: request.floor(), queued_as };
+        Charge::acquire(payers, demand).await.map(Some)
     }
 
-    /// For what never waits.
-    pub async fn payer(&self, who: &Who) -> Payer {
-        let (user, certificate) = (self.user(who).await, who.common_name.clone());
-        Payer { ledger: self.0.ledger.clone(), user, certificate }
-    }
-
-    /// A token that is not valid is refused where the request is carried out.
-    async fn user(&self, who: &Who) -> String {
-        self.0.parts.credentials.caller(who).await.unwrap_or_default().user
+    /// Whether a key holds too much for a heartbeat. Finding that out afterwards would close the
+    /// lane to the real ones.
+    async fn is_large(&self, key: &bytes::Bytes) -> Result<bool, Error> {
+        let view = self.0.parts.reader.view(Freshness::Any).await?;
+        let found = view.keys().range(&RangeRequest { key: key.clone(), ..Default::default() })?;
+        Ok(found.kvs.iter().any(|kv| kv.value.len() > lanes::SMALL_BYTES))
     }
 
     /// The budgets, and what all members have used.
     ///
     /// # Errors
-    /// There is no quorum.
-    pub async fn show(&self) -> Result<ThroughputResponse, Error> {
-        let Shared { parts, ledger, limits } = &*self.0;
-        parts.reader.reach(Freshness::Linearizable, None).await?;
-        let in_force = Some(BudgetsSet::clone(&parts.budgets.borrow()));
+    /// This member does not become so fresh.
+    pub async fn show(&self, freshness: Freshness) -> Result<ThroughputResponse, Error> {
+        let Shared { parts, ledger } = &*self.0;
+        let view = parts.reader.view(freshness).await?;
+        let in_force = budgets::read(view.keys().snapshot())?;
+        let stored = limits::stored(&view, &in_force)?;
+        drop(view);
         let (tenants, silent) = exchange::sums(parts, ledger).await;
-        Ok(ThroughputResponse { header: None, in_force, tenants, silent, stored: limits.stored() })
+        Ok(ThroughputResponse { header: None, in_force: Some(in_force), tenants, silent, stored })
     }
 
     /// # Errors
     /// They make no sense, have changed since that version, or a member does not know budgets.
-    pub async fn set(&self, set: BudgetsSet) -> Result<(), Error> {
+    pub async fn set(&self, mut set: BudgetsSet) -> Result<(), Error> {
         let checked = set.budgets.as_ref().map_or(Ok(()), |budgets| budgets.check());
         checked.map_err(|invalid| Error::Refused(invalid.to_string()))?;
-        let own = self.0.clone();
+        let own = self.clone();
         // Raising the format rules out a downgrade, so it is not done without the budgets.
         super::uncancelled(async move {
-            own.parts.formats.require(Format::BUDGETS).await.map_err(|_| {
+            let Parts { formats, proposer, .. } = &own.0.parts;
+            set.counted = None;
+            if !set.limits().is_empty() && formats.require(Format::LIMITS).await.is_ok() {
+                set.counted = Some(own.count(set.limits().to_vec()).await?);
+            }
+            formats.require(Format::BUDGETS).await.map_err(|_| {
                 let why = "all members must be running, and of a release that has budgets";
                 Error::Refused(why.into())
             })?;
-            own.parts.proposer.command(Operation::BudgetsSet(Box::new(set))).await.map(drop)
+            proposer.command(Operation::BudgetsSet(Box::new(set))).await.map(drop)
         })
         .await
     }
@@ -205,6 +222,12 @@ impl Throughput {
 
 /// In a release build always the request's own.
 fn lane(request: &impl Priced) -> Lane {
-    fail::fail_point!("one-lane", |_| Lane::Budget);
+    fail::fail_point!("one-lane", !matches!(request.lane(), Lane::Lease | Lane::Stream), |_| {
+        Lane::Ordinary
+    });
     request.lane()
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }

@@ -1,5 +1,7 @@
-//! The replicated budgets of request units. No command depends on them: each member holds its own
-//! clients to them.
+//! The replicated budgets. Each member applies the rates to its own clients; applying enforces the
+//! storage limits, and measures the work of each command for its price.
+
+use std::sync::Arc;
 
 use prost::Message;
 
@@ -7,12 +9,82 @@ use super::{
     Failure, Rejection, Reply,
     apply::Effects,
     command::{About, Reach, Replicated, State},
+    limits,
 };
-use crate::storage::{
-    Error, Rows,
-    tables::{MetaKey, Table},
+use crate::{
+    connection::prefix::bounds,
+    mvcc::Head,
+    storage::{
+        Batch, Error, Rows,
+        tables::{MetaKey, Table},
+        work::{Meter, Segments},
+    },
 };
-use base::{proto::throughput::BudgetsSet, types::Format};
+use base::{
+    proto::throughput::{Budgets, BudgetsSet, LimitUsage},
+    types::Format,
+};
+
+/// The budgets in force, and what applying derives from them.
+#[derive(Clone)]
+pub(super) struct Accounting {
+    pub(super) set: Arc<BudgetsSet>,
+    pub(super) usage: LimitUsage,
+    /// `None` while requests are not priced.
+    segments: Option<Arc<Segments>>,
+}
+
+impl Accounting {
+    fn new(set: BudgetsSet, usage: LimitUsage) -> Accounting {
+        let segments = set.budgets.as_ref().filter(|it| it.is_on()).map(segments);
+        Accounting { set: Arc::new(set), usage, segments }
+    }
+
+    /// Scans the limited prefixes unless their stored usage is current.
+    pub(super) fn read(rows: &dyn Rows, head: Head) -> Result<Accounting, Error> {
+        let set = read(rows)?;
+        let usage = match limits::stored(rows, head.revision, &set)? {
+            Some(usage) => usage,
+            None => limits::count((rows, head.revision), set.limits(), Default::default())?,
+        };
+        Ok(Accounting::new(set, usage))
+    }
+
+    /// A meter for one command, if requests are priced.
+    pub(super) fn meter(&self) -> Option<Meter> {
+        self.segments.clone().map(Meter::new)
+    }
+
+    /// Counts what a command has done to the limited prefixes.
+    pub(super) fn track(
+        &mut self,
+        rows: &dyn Rows,
+        head: Head,
+        done: &Effects,
+    ) -> Result<(), Error> {
+        let limits = self.set.limits();
+        if matches!(done.reply, Reply::Copied) {
+            self.usage = limits::count((rows, head.revision), limits, Default::default())?;
+        } else if !limits.is_empty() {
+            limits::track(rows, limits, &mut self.usage, &done.events)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the usage with the batch that has led to it.
+    pub(super) fn store(&mut self, batch: &mut Batch<'_>, head: Head) {
+        if !self.set.limits().is_empty() {
+            (self.usage.revision, self.usage.version) = (head.revision.get(), self.set.version);
+            limits::store(batch, &self.usage);
+        }
+    }
+}
+
+/// The key space, divided wherever a tenant's prefix begins or ends.
+pub(crate) fn segments(budgets: &Budgets) -> Arc<Segments> {
+    let prefixes = budgets.containers.iter().flat_map(|it| &it.prefixes);
+    Arc::new(Segments::new(prefixes.flat_map(|prefix| <[_; 2]>::from(bounds(prefix)))))
+}
 
 /// Those in force; empty and of version 0 before the first.
 ///
@@ -27,12 +99,28 @@ impl Replicated for Box<BudgetsSet> {
     const ABOUT: About =
         About { reach: Reach::Keys, format: Format::BUDGETS, ..About::cluster(None) };
 
-    fn carry_out(self, State { batch, index, .. }: State<'_, '_>) -> Result<Effects, Failure> {
-        if read(batch)?.version != self.version {
+    fn format(&self) -> Format {
+        if self.counted.is_some() { Format::LIMITS } else { Format::BUDGETS }
+    }
+
+    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+        let State { batch, head, accounting, index, .. } = state;
+        if accounting.set.version != self.version {
             return Err(Rejection::BudgetsChanged.into());
         }
-        let in_force = BudgetsSet { version: index, budgets: self.budgets };
+        let caught_up = match self.counted.clone() {
+            Some(counted) => limits::catch_up((batch, *head), self.limits(), counted)?,
+            None => None,
+        };
+        let known = (accounting.set.limits(), &accounting.usage.prefixes[..]);
+        let usage = match caught_up {
+            Some(usage) => usage,
+            None => limits::count((batch, head.revision), self.limits(), known)?,
+        };
+        let in_force = BudgetsSet { version: index, ..*self };
         batch.put(Table::Meta, &MetaKey::Budgets.key(), in_force.encode_to_vec());
+        batch.delete(Table::Meta, &MetaKey::LimitUsage.key());
+        *accounting = Accounting::new(in_force, usage);
         Ok(Effects { reply: Reply::BudgetsSet, ..Effects::done() })
     }
 }

@@ -3,7 +3,12 @@
 
 use std::sync::Arc;
 
-use super::{Failure, Reply, apply::Effects};
+use super::{
+    Failure, Reply,
+    apply::Effects,
+    budgets::Accounting,
+    limits::{self, Changes},
+};
 use crate::{
     alarm::Alarms,
     auth::Rules,
@@ -41,6 +46,7 @@ pub(super) struct State<'a, 'b> {
     pub(super) alarms: &'a mut Alarms,
     pub(super) rules: &'a mut Arc<Rules>,
     pub(super) standby: &'a mut Standby,
+    pub(super) accounting: &'a mut Accounting,
     /// Index of the entry that holds the command.
     pub(super) index: u64,
 }
@@ -153,6 +159,15 @@ pub fn known_to_every_release(operation: Operation) -> Command {
 }
 
 impl State<'_, '_> {
+    /// Refuses changes that would exceed a storage limit.
+    pub(super) fn check_limits<'a>(
+        &self,
+        changes: impl FnOnce() -> Changes<'a>,
+    ) -> Result<(), Failure> {
+        let Accounting { set, usage, .. } = &*self.accounting;
+        limits::enforce((self.batch, *self.head), (set, usage), changes)
+    }
+
     /// Makes the changes of one revision, which can no longer be refused.
     pub(super) fn edit(
         self,

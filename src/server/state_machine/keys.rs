@@ -6,6 +6,7 @@ use super::{
     Compacted, Failure, Rejection, Reply,
     apply::Effects,
     command::{About, Replicated, Right, Space, State},
+    limits::Changes,
 };
 use crate::{
     lease,
@@ -28,6 +29,7 @@ impl Replicated for PutRequest {
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         check_put(state.batch, *state.head, &self)?;
+        state.check_limits(|| Changes::of_put(&self))?;
         state.edit(|edit| Ok((Reply::Put(put(edit, self)?), Vec::new())))
     }
 }

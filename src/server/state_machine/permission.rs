@@ -99,7 +99,7 @@ impl<'a> Judge<'a> {
         Ok(self.rules.check(self.asker, access, &range)?)
     }
 
-    fn put(&self, request: &PutRequest) -> Result<(), Denied> {
+    pub fn put(&self, request: &PutRequest) -> Result<(), Denied> {
         self.keys(Access::Write, &request.key, &Bytes::new())?;
         // A caller that attaches a key to a lease must be allowed to revoke the lease.
         self.lease_keys(request.lease, Access::Write)?;
@@ -109,7 +109,7 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    fn delete_range(&self, request: &DeleteRangeRequest) -> Result<(), Denied> {
+    pub fn delete_range(&self, request: &DeleteRangeRequest) -> Result<(), Denied> {
         self.keys(Access::Write, &request.key, &request.range_end)?;
         if request.prev_kv {
             self.keys(Access::Read, &request.key, &request.range_end)?;

@@ -2,6 +2,7 @@
 //! `tests/pure/state_properties.rs`.
 
 mod auth;
+mod limits;
 mod recovery;
 mod regions;
 mod standby;

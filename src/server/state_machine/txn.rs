@@ -10,6 +10,7 @@ use super::{
     apply::Effects,
     command::{About, Replicated, Right, Space, State},
     keys,
+    limits::Changes,
 };
 use crate::{
     mvcc::{
@@ -32,6 +33,7 @@ impl Replicated for TxnRequest {
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let path = check(state.batch, *state.head, &self)?;
+        state.check_limits(|| Changes::default().with_txn(&self, &path))?;
         state.edit(|edit| Ok((Reply::Txn(carry_out(edit, self, path)?), Vec::new())))
     }
 }

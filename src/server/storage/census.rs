@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 
+use super::work::{self, Work};
 use base::types::{KeyRange, Revision};
 
 pub use fences::{Fences, Part};
@@ -22,6 +23,9 @@ pub use fences::{Fences, Part};
 /// Bytes of changes that are kept: some 30,000 of Kubernetes' keys, which are half a minute of the
 /// largest clusters' creations and deletions, and a millisecond to look through.
 const CHANGES_BYTES_MAX: usize = 4 << 20;
+
+/// Changes that are looked through in the time of one step in the store.
+const CHANGES_PER_ROW: usize = 16;
 
 /// What is known of one generation of the store.
 #[derive(Default)]
@@ -63,6 +67,9 @@ impl Census {
         let mut known = self.lock();
         known.oldest.get_or_insert(head);
         let changes = known.changes_after(at, range)?;
+        let newer = known.changes.len() - known.changes.partition_point(|it| it.revision <= at);
+        let rows = (newer / CHANGES_PER_ROW) as u64;
+        work::note(range.start(), Work { scans: 1, rows, ..Work::default() });
         let (newest, unknown) = known.fences.count(range);
         let is_counted = |change: &&KeyChange| {
             let behind = unknown.partition_point(|part| *part.range.start() <= change.key);

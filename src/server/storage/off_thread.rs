@@ -7,7 +7,10 @@ use tokio::{
     task,
 };
 
-use super::giving_way;
+use super::{
+    giving_way,
+    work::{Meter, measure},
+};
 use base::panics;
 
 /// Runs a piece of work where it blocks no other task.
@@ -19,6 +22,8 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
         return work();
     }
     let is_contained = panics::is_contained();
+    let meter = Meter::current();
+    let work = move || measure(meter.as_ref(), work);
     joined(task::spawn_blocking(move || panics::inherit(is_contained, || giving_way(work)))).await
 }
 

@@ -18,13 +18,14 @@ pub enum Scope {
 }
 
 /// The rows of [`Table::Meta`] that concern clients' data.
-const OF_CLIENTS: [MetaKey; 6] = [
+const OF_CLIENTS: [MetaKey; 7] = [
     MetaKey::Head,
     MetaKey::Compaction,
     MetaKey::Auth,
     MetaKey::Standby,
     MetaKey::Budgets,
     MetaKey::History,
+    MetaKey::LimitUsage,
 ];
 
 impl Scope {

@@ -118,6 +118,9 @@ pub enum MetaKey {
     /// An `orrery.HistoryIdentity`; no row at a member that ran an earlier release when the history
     /// began.
     History = 20,
+    /// An `orrery.LimitUsage`. Earlier releases don't update it, so it is valid only at the
+    /// revision and for the budgets that it names.
+    LimitUsage = 21,
 }
 
 impl MetaKey {

@@ -2,14 +2,14 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
     mvcc,
-    storage::off_thread,
+    storage::{off_thread, work::measure},
     watch::{
-        WatchHub,
+        Metering, ReplayTicket, WatchHub,
         history::{Chunk, Read},
         published::Published,
         stream::{LOOK_UPS_AT_ONCE, Stream},
@@ -25,18 +25,27 @@ pub struct Session {
     /// watcher that has nearly caught up again and again, and reads are short.
     reading: Option<BoxFuture<'static, Result<Found, mvcc::Error>>>,
     /// Waiting for a turn to read the history. New revisions are delivered meanwhile.
-    turn: Option<BoxFuture<'static, OwnedSemaphorePermit>>,
+    turn: Option<BoxFuture<'static, (OwnedSemaphorePermit, Ticket)>>,
+    metering: Option<Box<dyn Metering>>,
 }
+
+/// `None` while nothing is priced.
+type Ticket = Option<Box<dyn ReplayTicket>>;
 
 enum Found {
     /// The previous versions for the next events have been loaded.
     Previous,
-    History(Read, Chunk),
+    History(Read, Chunk, Ticket),
 }
 
 impl Session {
     pub(super) fn new(hub: WatchHub, stream: Stream) -> Session {
-        Session { hub, stream, reading: None, turn: None }
+        Session { hub, stream, reading: None, turn: None, metering: None }
+    }
+
+    /// Subjects the stream to rate limits.
+    pub fn metered(self, metering: impl Metering + 'static) -> Session {
+        Session { metering: Some(Box::new(metering)), ..self }
     }
 
     /// Takes a request from the client. [`Session::ready_responses`] must have been taken.
@@ -73,11 +82,19 @@ impl Session {
                 self.reading = None;
                 match found? {
                     Found::Previous => (),
-                    Found::History(read, chunk) => self.stream.read(&read, chunk),
+                    Found::History(read, chunk, ticket) => {
+                        self.stream.read(&read, chunk);
+                        if let Some(mut ticket) = ticket {
+                            ticket.found(&mut self.stream.responses());
+                        }
+                    }
                 }
                 continue;
             }
             let lacking = self.stream.advance();
+            if let Some(metering) = &self.metering {
+                metering.count(&mut self.stream.responses());
+            }
             if !lacking.is_empty() {
                 self.reading = Some(Box::pin(self.hub.clone().load_previous(lacking)));
             } else if !self.stream.has_responses() {
@@ -88,9 +105,19 @@ impl Session {
 
     /// Waits for new revisions and, if the history has to be read, for a turn to do so.
     async fn wait(&mut self) {
-        if self.turn.is_none() && self.stream.is_catching_up() {
+        if !self.stream.is_catching_up() {
+            self.turn = None;
+        } else if self.turn.is_none()
+            && let Some((range, behind)) = self.stream.next_reader()
+        {
+            let ticket =
+                OptionFuture::from(self.metering.as_ref().map(|it| it.admit(range, behind)));
             let turn = Arc::clone(&self.hub.shared.turns).acquire_owned();
-            self.turn = Some(Box::pin(async { turn.await.expect("the line is never closed") }));
+            self.turn = Some(Box::pin(async {
+                // First, so that a tenant in debt holds none of the turns.
+                let ticket = ticket.await.flatten();
+                (turn.await.expect("the line is never closed"), ticket)
+            }));
         }
         let Some(turn) = &mut self.turn else {
             return self.stream.changed().await;
@@ -109,12 +136,17 @@ impl Session {
 
 impl WatchHub {
     /// Runs a read on a fresh view; the permit is returned afterwards.
-    async fn read(self, read: Read, permit: OwnedSemaphorePermit) -> Result<Found, mvcc::Error> {
+    async fn read(
+        self,
+        read: Read,
+        (permit, ticket): (OwnedSemaphorePermit, Ticket),
+    ) -> Result<Found, mvcc::Error> {
         off_thread(move || {
             let _permit = permit;
             let view = (self.shared.open)()?;
-            let chunk = read.run(view.as_ref())?;
-            Ok(Found::History(read, chunk))
+            let meter = ticket.as_ref().map(|it| it.meter());
+            let chunk = measure(meter.as_ref(), || read.run(view.as_ref()))?;
+            Ok(Found::History(read, chunk, ticket))
         })
         .await
     }

@@ -114,6 +114,11 @@ impl Stream {
         mem::take(&mut self.outbox)
     }
 
+    /// The same without taking them.
+    pub(crate) fn responses(&self) -> impl Iterator<Item = &WatchResponse> {
+        self.outbox.iter()
+    }
+
     pub(crate) fn has_responses(&self) -> bool {
         !self.outbox.is_empty()
     }
@@ -224,14 +229,23 @@ impl Stream {
         !self.catching_up.is_empty()
     }
 
+    /// The range of the watcher that reads next, and by how many revisions it is behind.
+    pub(crate) fn next_reader(&self) -> Option<(KeyRange, i64)> {
+        let (_, watcher) = self.next_turn()?;
+        Some((watcher.range.clone(), self.position.get() - watcher.next.get()))
+    }
+
+    fn next_turn(&self) -> Option<(&i64, &Watcher)> {
+        let after = (Bound::Excluded(self.last_turn), Bound::Unbounded);
+        self.catching_up.range(after).chain(&self.catching_up).next()
+    }
+
     /// The next read of the history, by turns; its result goes to [`Stream::read`].
     ///
     /// If nothing is delivered in between, a watcher that reads up to the newest revision goes
     /// live: the read includes everything that was delivered before it.
     pub(crate) fn next_read(&mut self) -> Option<Read> {
-        let after = (Bound::Excluded(self.last_turn), Bound::Unbounded);
-        let mut turns = self.catching_up.range(after).chain(&self.catching_up);
-        let (turn, from) = turns.next().map(|(id, watcher)| (*id, watcher.next))?;
+        let (turn, from) = self.next_turn().map(|(id, watcher)| (*id, watcher.next))?;
         self.last_turn = turn;
         let mut read = Read::new(from, self.subscription.hub.shared.bounds.read_bytes);
         for (&id, watcher) in &self.catching_up {

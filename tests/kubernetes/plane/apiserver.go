@@ -19,6 +19,8 @@ import (
 
 // Storage is where API servers keep everything.
 type Storage struct {
+	// Prefix is --etcd-prefix; empty for the default.
+	Prefix    string
 	Endpoints []string
 	// Bundle and Client are empty where the endpoints want no certificates.
 	Bundle string
@@ -32,6 +34,9 @@ func (m *Members) Storage() Storage {
 
 func (s Storage) flags() []string {
 	flags := []string{"--etcd-servers=" + strings.Join(s.Endpoints, ",")}
+	if s.Prefix != "" {
+		flags = append(flags, "--etcd-prefix="+s.Prefix)
+	}
 	if s.Bundle != "" {
 		flags = append(flags, "--etcd-cafile="+s.Bundle)
 	}

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log"
 	"os/exec"
+	"regexp"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -13,6 +15,7 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/client-go/kubernetes"
 
 	"orrery.invalid/tests/kubernetes/plane"
 )
@@ -32,7 +35,7 @@ func measureAPIServer(ctx context.Context, s *store) error {
 	}
 	p, err := plane.Start(ctx, plane.Config{
 		Binaries: s.binaries, Home: s.home, APIServers: 1, Nodes: nodes,
-		Storage: plane.Storage{Endpoints: s.Endpoints(), Bundle: s.authority.Bundle(), Client: shown},
+		Storage: plane.Storage{Endpoints: s.Endpoints(), Bundle: s.authority.Bundle(), Client: shown, Prefix: "/clusters/shop"},
 	})
 	if err != nil {
 		return err
@@ -40,6 +43,10 @@ func measureAPIServer(ctx context.Context, s *store) error {
 	defer p.Stop()
 	client, err := p.Clientset(0)
 	if err = errors.Join(err, s.give("api-server", apiServerBudget)); err != nil {
+		return err
+	}
+	updatesBefore, err := leaseUpdates(ctx, client)
+	if err != nil {
 		return err
 	}
 	var failed atomic.Int64
@@ -88,10 +95,29 @@ func measureAPIServer(ctx context.Context, s *store) error {
 	log.Printf("kubectl took %v at most\n%s", longest, used)
 	row("a noisy API server: errors of kubectl and other clients", failed.Load(), "<=", 0, "")
 	row(fmt.Sprintf("nodes of %d that became NotReady", nodes), len(notReady), "<=", 0, "")
+	updates, uncounted := leaseUpdates(ctx, client)
+	heartbeats, noHeartbeats := s.usageOf("system/heartbeats")
+	others, noOthers := s.usageOf("EtcdDB/api-server")
+	if err := errors.Join(uncounted, noHeartbeats, noOthers); err != nil {
+		return err
+	}
+	row("its requests that waited for the budget", int(others.Throttled), ">", 0, "")
+	row("heartbeats and leader elections that waited", int(heartbeats.Throttled), "<=", 0, "")
+	row("requests known as such, against its updates of Leases", heartbeats.Requests/(updates-updatesBefore), ">=", 1, "x")
 	if ended := p.Failed(); len(ended) > 0 {
 		return errors.New(strings.Join(ended, "; "))
 	}
 	return errors.Join(err, unshown)
+}
+
+// leaseUpdates is how many updates of Leases the API server has sent to the store, by its own metrics.
+func leaseUpdates(ctx context.Context, client kubernetes.Interface) (float64, error) {
+	text, err := client.CoreV1().RESTClient().Get().AbsPath("/metrics").DoRaw(ctx)
+	found := regexp.MustCompile(`(?m)^etcd_requests_total\{.*operation="update".*"leases.*\} (\S+)$`).FindSubmatch(text)
+	if found == nil {
+		return 0, errors.Join(err, errors.New("the API server has updated no Lease"))
+	}
+	return strconv.ParseFloat(string(found[1]), 64)
 }
 
 func kubectl(ctx context.Context, p *plane.Plane, line string) error {

@@ -42,7 +42,7 @@ type ratios struct {
 
 type request func(context.Context, pb.KVClient) error
 
-// measureCost compares stores without budgets with those of a build that knows none.
+// measureCost compares stores without budgets with those of an earlier build.
 func (o options) measureCost(ctx context.Context) error {
 	o.time /= pairs
 	var puts, gets ratios

@@ -29,6 +29,7 @@ var row = members.PrintRow
 type options struct {
 	binaries, server, before, etcd, home string
 	time                                 time.Duration
+	seed                                 uint64
 }
 
 // store is three members with mutual TLS. Tenants are told apart by their certificates.
@@ -47,10 +48,11 @@ func main() {
 	var o options
 	flag.StringVar(&o.binaries, "binaries", "", "`directory` of Kubernetes' programs")
 	flag.StringVar(&o.server, "server", "", "Orrery's `binary`")
-	flag.StringVar(&o.before, "before", "", "`binary` of a build without budgets, for the row cost")
+	flag.StringVar(&o.before, "before", "", "`binary` of an earlier build, for the row cost")
 	flag.StringVar(&o.etcd, "etcd", "", "etcd's `binary`")
 	flag.StringVar(&o.home, "home", "", "`directory` that keeps data and logs; none by default")
 	flag.DurationVar(&o.time, "time", time.Minute, "how long the noise lasts, and each build is loaded")
+	flag.Uint64Var(&o.seed, "seed", 1, "of the random requests of the row prices")
 	flag.Parse()
 	ctx, end := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
 	defer end()
@@ -61,10 +63,12 @@ func main() {
 			err = errors.Join(o.with(ctx, o.server, "orrery", measureTenants), o.with(ctx, o.etcd, "etcd", measureEtcd))
 		case "api-server":
 			err = o.with(ctx, o.server, name, measureAPIServer)
+		case "prices":
+			err = o.with(ctx, o.server, name, measurePrices)
 		case "cost":
 			err = o.measureCost(ctx)
 		default:
-			err = errors.New("it is none of tenants, api-server and cost")
+			err = errors.New("it is none of tenants, api-server, prices and cost")
 		}
 		if err != nil {
 			log.Fatalf("%s: %v", name, err)

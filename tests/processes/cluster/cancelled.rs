@@ -92,7 +92,8 @@ async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
 async fn a_cancelled_change_of_budgets_is_completed() {
     let cluster = Cluster::start(3).await;
     let budgets = r#"{"containers": [{"name": "EtcdData", "throughput": 400}]}"#;
-    let set = BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), version: 0 };
+    let set =
+        BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), ..Default::default() };
     let end = Instant::now() + PATIENCE;
     // On a busy machine the change may be refused, which a cancelled call does not learn.
     while Instant::now() < end {

@@ -11,6 +11,8 @@ use super::Labels;
 
 #[derive(Default)]
 pub struct Throughput {
+    /// Requests that were refused before they reached any budget.
+    pub denied: Counter,
     requests: Family<Labels, Counter>,
     units: Family<Labels, Counter<f64, AtomicU64>>,
     throttled: Family<Labels, Counter>,
@@ -47,6 +49,8 @@ impl Throughput {
 
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("orrery_denied_requests",
+            "Requests that failed authentication or authorisation", self.denied.clone());
         registry.register("TotalRequests",
             "Requests that were priced", self.requests.clone());
         registry.register("TotalRequestUnits",
@@ -96,6 +100,7 @@ impl TenantMeters {
             provisioned,
             autoscale_max,
             consumption,
+            ..
         } = self.of;
         for (labels, ..) in &self.methods {
             requests.remove(labels);

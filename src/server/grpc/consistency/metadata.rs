@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 
 use super::{Token, Wrong};
-use crate::{grpc::gate, node::Bound};
+use crate::{grpc::deadline, node::Bound};
 use base::types::Level;
 
 const LEVEL: &str = "x-consistency";
@@ -121,6 +121,6 @@ fn seen(header: &'static str, value: &HeaderValue) -> Result<Token, Wrong> {
 /// How long to try: seven eighths of the client's `grpc-timeout`, so that it learns the reason
 /// before it gives up. `None` if it sets no timeout.
 pub(super) fn patience(headers: &HeaderMap) -> Option<Duration> {
-    let timeout = gate::timeout(headers)?;
+    let timeout = deadline::timeout(headers)?;
     Some(timeout - timeout / 8)
 }

@@ -13,7 +13,7 @@ use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
 use tonic::{Code, Status};
 
 use super::{EndOfCall, Gate, Refusal, frames::Frames};
-use crate::grpc::{aside, method};
+use crate::grpc::{aside, kv::parts, method};
 
 /// A call under way. However it ends, it is counted as handled exactly once.
 pub(super) struct Call {
@@ -41,7 +41,7 @@ impl Call {
             self.code = code;
             return response;
         }
-        aside::encoded(response).map(|body| {
+        aside::encoded(parts::completed(response)).map(|body| {
             Body::new(Answer { body, call: self, end, frames: Frames::default(), ended: false })
         })
     }

@@ -73,7 +73,7 @@ impl ShortWay {
         let method = &method::ALL[position];
         let is_admitted = method.is_frequent()
             && Encoding::of(&parts.headers) == Ok(Encoding::Plain)
-            && self.gate.admission.admit(method, &parts.headers).is_ok();
+            && self.gate.readiness.check(method, &parts.headers).is_ok();
         is_admitted.then_some(position)
     }
 

@@ -12,7 +12,10 @@ use tonic_health::pb::HealthCheckRequest;
 use tower::ServiceExt;
 
 use super::*;
-use crate::grpc::{Extent, gated};
+use crate::{
+    grpc::{Extent, gated, require_leader::Leadership},
+    node::Serves,
+};
 use base::{
     proto::v3lockpb::{
         LockRequest, LockResponse, UnlockRequest, UnlockResponse,
@@ -40,14 +43,14 @@ fn edge_of(leader: Option<u64>, serves: Serves) -> Edge {
     let metrics = Metrics::register(&mut Registry::default(), Extent::Basic);
     let stopping = CancellationToken::new();
     let (leader, receiver) = watch::channel(leader.map(MemberId));
-    let admission = Admission {
+    let readiness = Readiness {
         leadership: Leadership::new(receiver, || Duration::from_secs(1)),
         serves: Arc::new(move || serves),
     };
     let routes = Routes::new(tonic_health::server::health_reporter().1)
         .add_service(LockServer::new(NeverFree));
     let gate = Gate {
-        admission,
+        readiness,
         settings: settings(),
         metrics: metrics.clone(),
         let_in: Arc::new(|who, standing| {
@@ -322,8 +325,8 @@ async fn a_witness_tells_how_the_cluster_is_and_sends_clients_elsewhere() {
 
 fn edge_admits(method: &Method, serves: Serves) -> bool {
     let leadership = Leadership::new(watch::channel(None).1, || Duration::from_secs(1));
-    let admission = Admission { leadership, serves: Arc::new(move || serves) };
-    admission.admit(method, &HeaderMap::new()).is_ok()
+    let readiness = Readiness { leadership, serves: Arc::new(move || serves) };
+    readiness.check(method, &HeaderMap::new()).is_ok()
 }
 
 #[tokio::test]

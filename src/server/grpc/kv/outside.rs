@@ -63,6 +63,6 @@ impl Kv {
         who: &Who,
         may: impl FnOnce(Judge<'_>) -> Result<(), Denied>,
     ) -> Result<(), Error> {
-        self.credentials.check(who, &self.reader.view(Freshness::Any).await?, may).await
+        self.admission.check(who, &self.reader.view(Freshness::Any).await?, may).await
     }
 }

@@ -79,8 +79,8 @@ enum Part {
 struct Incomplete {
     /// Bytes of the whole message.
     bytes: usize,
-    /// How many keys each range lacks.
-    missing: Arc<[usize]>,
+    /// How many keys each range lacks, and their bytes.
+    missing: Arc<[(usize, usize)]>,
     parts: Arc<Mutex<Option<Parts>>>,
 }
 
@@ -182,7 +182,7 @@ impl Read<RangeResponse> {
     ) -> Result<Response<RangeResponse>, Status> {
         let Read { response, mut missing } = self;
         let Some(keys) = missing.pop().flatten() else { return Ok(aside::answer(response)) };
-        let (missing, parts) = (Arc::new([keys.count]), range_parts(&response, keys));
+        let (missing, parts) = (Arc::new([(keys.count, keys.bytes)]), range_parts(&response, keys));
         incomplete(response, missing, Parts { parts: parts.into(), views: views() })
     }
 }
@@ -197,7 +197,10 @@ impl Read<TxnResponse> {
         if all.iter().all(Option::is_none) {
             return Ok(aside::answer(response));
         }
-        let missing = all.iter().map(|keys| keys.as_ref().map_or(0, |keys| keys.count)).collect();
+        let missing = all
+            .iter()
+            .map(|keys| keys.as_ref().map_or((0, 0), |it| (it.count, it.bytes)))
+            .collect();
         let TxnResponse { header, succeeded, ref responses } = response;
         let begin = TxnResponse { header, succeeded, responses: Vec::new() };
         let mut parts = VecDeque::from([part(&begin)]);
@@ -218,7 +221,7 @@ impl Read<TxnResponse> {
 
 fn incomplete<T: Message>(
     response: T,
-    missing: Arc<[usize]>,
+    missing: Arc<[(usize, usize)]>,
     parts: Parts,
 ) -> Result<Response<T>, Status> {
     let bytes: usize = parts.parts.iter().map(Part::bytes).sum();
@@ -275,6 +278,11 @@ pub(crate) fn bytes<T: Message>(answer: &Response<T>) -> usize {
 
 /// How many keys the answer lacks, but the client gets, in the range with this number.
 pub(crate) fn missing<T>(answer: &Response<T>, range: usize) -> usize {
+    missing_with_bytes(answer, range).0
+}
+
+/// The same, and the bytes of those keys with their values.
+pub(crate) fn missing_with_bytes<T>(answer: &Response<T>, range: usize) -> (usize, usize) {
     let incomplete = answer.extensions().get::<Incomplete>();
     incomplete.and_then(|incomplete| incomplete.missing.get(range)).copied().unwrap_or_default()
 }

@@ -13,7 +13,7 @@ use prost_reflect::MessageDescriptor;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use tonic::{
-    Code, Status, Streaming,
+    Code, Extensions, Status, Streaming,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::MetadataMap,
@@ -25,12 +25,14 @@ use super::{
     json::{self, Json, Objects},
     metadata, page,
 };
+use crate::grpc::for_gateway;
 
 /// The timeout of calls that set none.
 const FOREVER: Duration = Duration::from_hours(24 * 365);
 
 pub(super) struct Call {
     metadata: MetadataMap,
+    extensions: Extensions,
     deadline: Instant,
 }
 
@@ -38,7 +40,8 @@ impl Call {
     pub(super) fn of(request: &Request) -> Result<Call, Failure> {
         let timeout = metadata::timeout(request.headers())?.unwrap_or(FOREVER).min(FOREVER);
         let metadata = metadata::of_request(request.headers())?;
-        Ok(Call { metadata, deadline: Instant::now() + timeout })
+        let extensions = for_gateway(request.extensions());
+        Ok(Call { metadata, extensions, deadline: Instant::now() + timeout })
     }
 
     pub(super) async fn unary(
@@ -99,9 +102,7 @@ impl Call {
     }
 
     fn request<T>(&self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        *request.metadata_mut() = self.metadata.clone();
-        request
+        tonic::Request::from_parts(self.metadata.clone(), self.extensions.clone(), message)
     }
 }
 

@@ -43,6 +43,7 @@ pub(super) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response 
     };
     let mut call = Request::new(Body::empty());
     *call.uri_mut() = parts.uri;
+    *call.extensions_mut() = parts.extensions;
     *call.method_mut() = Verb::POST;
     *call.headers_mut() = forwarded(&parts.headers);
     // Browsers can set no header except the protocol, so it carries the token.

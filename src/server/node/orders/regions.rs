@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use crate::{
     node::{
-        Error, Labels,
-        credentials::{Credentials, Standing, Who},
+        Admission, Error, Labels, Standing, Who,
         leader::{placement::Placement, timing::wire_timing},
         members::question,
         orders::membership::Membership,
@@ -46,7 +45,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The account of regions and its changes. Clones share everything.
 #[derive(Clone)]
 pub struct Regions {
-    credentials: Credentials,
+    admission: Admission,
     pub(crate) membership: Membership,
     pub(crate) placement: Placement,
 }
@@ -64,12 +63,12 @@ enum Move {
 
 impl Regions {
     pub(crate) fn new(
-        credentials: &Credentials,
+        admission: &Admission,
         membership: &Membership,
         placement: &Placement,
     ) -> Regions {
         Regions {
-            credentials: credentials.clone(),
+            admission: admission.clone(),
             membership: membership.clone(),
             placement: placement.clone(),
         }
@@ -251,9 +250,9 @@ impl Regions {
 
     async fn require_root(&self, who: &Who, force: Option<&Force>) -> Result<(), Error> {
         match force {
-            None => self.credentials.require(who, Standing::CurrentRoot).await,
+            None => self.admission.require(who, Standing::CurrentRoot).await,
             Some(Force { user, password }) => {
-                self.credentials.require_to_force(who, user, password).await
+                self.admission.require_to_force(who, user, password).await
             }
         }
     }

@@ -29,6 +29,7 @@ use crate::{
     },
     settings::Settings,
     state_machine::{Applied, Reply, about},
+    storage::work,
 };
 use base::{
     proto::command::{Command, command},
@@ -102,6 +103,9 @@ impl Proposer {
             ..Default::default()
         };
         let applied = self.apply(command).instrument(span).await?;
+        for (key, done) in &applied.work {
+            work::note(key, done.replicated(self.0.members.borrow().rows.len() as u64));
+        }
         let reply = applied.reply.map_err(Error::Rejected)?;
         O::reply(reply, applied.revision).ok_or(Error::Stopped)
     }

@@ -41,6 +41,8 @@ pub(super) struct Bucket(Mutex<State>);
 struct State {
     /// For each second; `None` without a budget.
     rate: Option<f64>,
+    /// For how many seconds unspent units are kept.
+    stock_secs: f64,
     level: f64,
     filled: Instant,
     /// Since the last reading, and the debt that there was then.
@@ -75,8 +77,14 @@ struct Waiting<'a> {
 
 impl Bucket {
     pub(super) fn new() -> Bucket {
+        Bucket::with_stock(STOCK_SECS)
+    }
+
+    /// One that keeps unspent units for this many seconds.
+    pub(super) fn with_stock(stock_secs: f64) -> Bucket {
         Bucket(Mutex::new(State {
             rate: None,
+            stock_secs,
             level: 0.0,
             filled: Instant::now(),
             drawn: 0.0,
@@ -90,20 +98,31 @@ impl Bucket {
     pub(super) fn set_rate(&self, rate: Option<f64>) {
         let mut state = self.filled();
         if state.rate.is_none() || rate.is_none() {
-            (state.level, state.debt_before) = (rate.unwrap_or(0.0) * STOCK_SECS, 0.0);
+            (state.level, state.debt_before) = (rate.unwrap_or(0.0) * state.stock_secs, 0.0);
         }
         state.rate = rate;
     }
 
     /// What is kept at most; 0 without a budget.
     pub(super) fn stock(&self) -> f64 {
-        self.filled().rate.unwrap_or(0.0) * STOCK_SECS
+        let state = self.filled();
+        state.rate.unwrap_or(0.0) * state.stock_secs
+    }
+
+    /// Request units a second; `None` without a budget.
+    pub(super) fn rate(&self) -> Option<f64> {
+        self.filled().rate
+    }
+
+    /// Whether a request would pass without waiting.
+    pub(super) fn is_open(&self) -> bool {
+        self.filled().is_open()
     }
 
     /// Whether units could be drawn without waiting or passing anybody.
     pub(super) fn try_take(&self, units: f64) -> bool {
         let mut state = self.filled();
-        let passes = state.rate.is_none() || state.queue.waiting.is_empty() && state.level > 0.0;
+        let passes = state.is_open();
         match passes {
             true => state.draw(units),
             false => state.was_short = true,
@@ -169,13 +188,18 @@ impl Bucket {
         if let Some(rate) = state.rate {
             let now = Instant::now();
             let gained = rate * now.duration_since(state.filled).as_secs_f64();
-            (state.level, state.filled) = ((state.level + gained).min(rate * STOCK_SECS), now);
+            (state.level, state.filled) =
+                ((state.level + gained).min(rate * state.stock_secs), now);
         }
         state
     }
 }
 
 impl State {
+    fn is_open(&self) -> bool {
+        self.rate.is_none() || self.queue.waiting.is_empty() && self.level > 0.0
+    }
+
     fn draw(&mut self, units: f64) {
         self.drawn += units;
         if self.rate.is_some() {

@@ -1,229 +1,114 @@
-//! Limits on what is stored under a prefix.
-//!
-//! Each member counts once, and then follows by a watch. Writes are judged before they are
-//! proposed, so those that are under way together can exceed a limit by their own size.
+//! Storage limits outside of the state machine: the count that a new limit starts with, and an
+//! early refusal, so that a write that can't succeed neither waits nor enters the log.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::{Parts, Priced};
+use super::Throughput;
 use crate::{
-    connection::prefix::bounds,
-    mvcc,
-    node::{Error, Freshness, Reader},
-    state_machine::View,
-    storage::{giving_way, off_thread},
+    connection::NamesKeys,
+    node::{Error, Freshness},
+    state_machine::{
+        View, budgets,
+        limits::{self, Write},
+    },
+    storage::{self, off_thread},
 };
-use base::proto::{
-    etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest},
-    mvccpb::KeyValue,
-    throughput::Limit,
+use base::{
+    proto::throughput::{BudgetsSet, Limit, LimitUsage},
+    types::Format,
 };
 
-/// Pause before a prefix is counted anew, since its watch has ended.
-const RECOUNT: Duration = Duration::from_secs(1);
+/// Time between two attempts to make the limits of an earlier release exact.
+const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keys that exist may grow until their limit is exceeded by one in so many bytes: Kubernetes
-/// changes an object before it deletes it.
-const GRACE: u64 = 10;
-
-#[derive(Default)]
-pub(super) struct Limits(Mutex<Arc<[Kept]>>);
-
-struct Kept {
-    limit: Limit,
-    /// `None` until the first count; all passes meanwhile.
-    stored: Mutex<Option<Stored>>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Stored {
-    keys: u64,
-    bytes: u64,
-}
-
-impl Limits {
-    /// Runs until Raft has ended.
-    pub(super) async fn keep(&self, parts: &Parts) {
-        let mut budgets = parts.budgets.clone();
-        loop {
-            let wanted = budgets.borrow().budgets.clone().unwrap_or_default().limits;
-            let before = self.now();
-            let kept = |limit: &Limit| {
-                let same = before.iter().find(|it| it.limit.prefix == limit.prefix);
-                Kept {
-                    limit: limit.clone(),
-                    stored: Mutex::new(same.and_then(|it| *lock(&it.stored))),
-                }
-            };
-            let all: Arc<[Kept]> = wanted.iter().map(kept).collect();
-            *lock(&self.0) = all.clone();
-            let following: Vec<_> = all.iter().map(|kept| kept.follow(parts)).collect();
-            let changed = async {
-                let differs = budgets.wait_for(|now| {
-                    now.budgets.as_ref().map_or(&[][..], |it| &it.limits) != wanted
-                });
-                differs.await.is_ok()
-            };
-            tokio::select! {
-                biased;
-                goes_on = changed => if !goes_on { return },
-                _ = join_all(following), if !wanted.is_empty() => {}
-            }
-        }
+impl Throughput {
+    /// Whether applying enforces all limits that there are.
+    pub(crate) fn are_limits_exact(&self) -> bool {
+        let budgets = self.budgets();
+        budgets.limits().is_empty()
+            || budgets.counted.is_some() && self.0.parts.members.borrow().format >= Format::LIMITS
     }
 
-    pub(super) fn stored(&self) -> Vec<Limit> {
-        let stored = |kept: &Kept| {
-            let Stored { keys, bytes } = (*lock(&kept.stored))?;
-            Some(Limit { prefix: kept.limit.prefix.clone(), keys, bytes })
-        };
-        self.now().iter().filter_map(stored).collect()
-    }
-
+    /// Refuses a write that exceeds a limit in the current state.
+    ///
     /// # Errors
-    /// [`Error::OverLimit`], if the request could exceed one.
-    pub(super) async fn check(&self, reader: &Reader, request: &impl Priced) -> Result<(), Error> {
-        let all = self.now();
-        for kept in all.iter() {
-            let mut puts = request.puts();
-            puts.retain(|put| put.key.starts_with(kept.limit.prefix.as_bytes()));
-            let Some(stored) = *lock(&kept.stored) else { continue };
-            // Only near a limit does it matter what the keys hold now.
-            if exceeded(&kept.limit, stored, puts.iter().map(|put| (*put, None))).is_none() {
+    /// It does, or the current state can't be read.
+    pub(crate) async fn check_limits(&self, write: Write<'_>) -> Result<(), Error> {
+        let budgets = self.budgets();
+        let mut is_limited = false;
+        let mut visit = |key: &bytes::Bytes, _: &bytes::Bytes| {
+            is_limited |= budgets.limits().iter().any(|it| key.starts_with(it.prefix.as_bytes()));
+        };
+        match write {
+            Write::Put(put) => put.each_range(&mut visit),
+            Write::Txn(txn) => txn.each_range(&mut visit),
+        }
+        if !is_limited || self.predict(write, Freshness::Any).await.is_ok() {
+            return Ok(());
+        }
+        // This member may not have applied the deletion that has made room.
+        self.predict(write, Freshness::Linearizable).await
+    }
+
+    async fn predict(&self, write: Write<'_>, freshness: Freshness) -> Result<(), Error> {
+        let view = self.0.parts.reader.view(freshness).await?;
+        let budgets = self.budgets();
+        let rejection = match write {
+            Write::Txn(txn) if !super::Priced::is_short(txn) => {
+                let txn = txn.clone();
+                off_thread(move || limits::predict(&view, &budgets, Write::Txn(&txn))).await
+            }
+            Write::Put(_) | Write::Txn(_) => limits::predict(&view, &budgets, write),
+        };
+        rejection?.map_or(Ok(()), |rejection| Err(Error::Rejected(rejection)))
+    }
+
+    /// What is stored under the prefixes of these limits now.
+    pub(super) async fn count(&self, wanted: Vec<Limit>) -> Result<LimitUsage, Error> {
+        let view = self.0.parts.reader.view(Freshness::Linearizable).await?;
+        let counted = off_thread(move || {
+            let (rows, at) = (view.keys().snapshot(), view.keys().revision());
+            let before = budgets::read(rows)?;
+            let known = limits::stored(rows, at, &before)?.unwrap_or_default();
+            limits::count((rows, at), &wanted, (before.limits(), &known.prefixes))
+        });
+        Ok(counted.await?)
+    }
+
+    /// Has the leader set limits again that applying does not enforce yet, once all members can.
+    /// Runs until Raft has ended.
+    pub(super) async fn upgrade_limits(&self) {
+        let parts = &self.0.parts;
+        let mut budgets = parts.budgets.clone();
+        while !parts.raft.is_stopped() {
+            let set = budgets.borrow_and_update().clone();
+            if self.are_limits_exact() {
+                if budgets.changed().await.is_err() {
+                    return;
+                }
                 continue;
             }
-            let (view, mut with_sizes) = (reader.view(Freshness::Any).await?, Vec::new());
-            for put in puts {
-                let read = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
-                with_sizes.push((put, view.keys().range(&read)?.kvs.first().map(size)));
+            let leads = *parts.raft.leader().borrow() == Some(parts.own);
+            if leads && parts.formats.require(Format::LIMITS).await.is_ok() {
+                // A failure is retried.
+                let _ = self.set(BudgetsSet::clone(&set)).await;
             }
-            if let Some(limit) = exceeded(&kept.limit, stored, with_sizes.into_iter()) {
-                return Err(Error::OverLimit { prefix: kept.limit.prefix.clone(), limit });
-            }
-        }
-        Ok(())
-    }
-
-    fn now(&self) -> Arc<[Kept]> {
-        lock(&self.0).clone()
-    }
-}
-
-/// The limit in words that puts would exceed, each given with the bytes that its key has now.
-fn exceeded<'a>(
-    limit: &Limit,
-    before: Stored,
-    puts: impl Iterator<Item = (&'a PutRequest, Option<u64>)>,
-) -> Option<String> {
-    let mut after = before;
-    for (put, old) in puts {
-        let new = (put.key.len() + put.value.len()) as u64;
-        after.keys += u64::from(old.is_none());
-        after.bytes += new.saturating_sub(old.unwrap_or(0));
-    }
-    let creates = after.keys > before.keys;
-    let grace = if creates { 0 } else { limit.bytes / GRACE };
-    if limit.keys > 0 && creates && after.keys > limit.keys {
-        return Some(format!("{} keys", limit.keys));
-    }
-    let is_full = limit.bytes > 0 && after.bytes > limit.bytes.saturating_add(grace);
-    (is_full && after.bytes > before.bytes).then(|| format!("{} bytes", limit.bytes))
-}
-
-impl Kept {
-    async fn follow(&self, parts: &Parts) {
-        loop {
-            // The member stops, or the prefix was compacted or replaced under the count.
-            let _ = self.count_and_follow(parts).await;
-            sleep(RECOUNT).await;
+            sleep(UPGRADE_INTERVAL).await;
         }
     }
 
-    async fn count_and_follow(&self, parts: &Parts) -> Result<(), Error> {
-        let (key, range_end) = bounds(&self.limit.prefix);
-        let view = parts.reader.view(Freshness::Any).await?;
-        let start_revision = view.keys().revision().next().get();
-        let all =
-            RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
-        let mut stored = off_thread(move || giving_way(|| count(&view, &all))).await?;
-        let create = WatchCreateRequest {
-            key,
-            range_end,
-            start_revision,
-            prev_kv: true,
-            ..Default::default()
-        };
-        let mut session = parts.hub.watch(create);
-        loop {
-            *lock(&self.stored) = Some(stored);
-            let response = session.next_response().await?;
-            for event in &response.events {
-                let Some(kv) = &event.kv else { continue };
-                match &event.prev_kv {
-                    Some(old) => stored.remove(old),
-                    None if kv.version == 1 => {}
-                    None => return Ok(()),
-                }
-                if kv.version != 0 {
-                    stored.add(kv);
-                }
-            }
-            if response.canceled {
-                return Ok(());
-            }
-        }
+    fn budgets(&self) -> Arc<BudgetsSet> {
+        self.0.parts.budgets.borrow().clone()
     }
 }
 
-fn count(view: &View, all: &RangeRequest) -> Result<Stored, mvcc::Error> {
-    let (mut pages, mut stored) = (view.keys().pages(all)?, Stored::default());
-    while !pages.are_done() {
-        view.keys().next_page(&mut pages)?.iter().for_each(|kv| stored.add(kv));
-    }
-    Ok(stored)
-}
-
-impl Stored {
-    fn add(&mut self, kv: &KeyValue) {
-        (self.keys, self.bytes) = (self.keys + 1, self.bytes + size(kv));
-    }
-
-    fn remove(&mut self, kv: &KeyValue) {
-        (self.keys, self.bytes) =
-            (self.keys.saturating_sub(1), self.bytes.saturating_sub(size(kv)));
-    }
-}
-
-fn size(kv: &KeyValue) -> u64 {
-    (kv.key.len() + kv.value.len()) as u64
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn at_a_limit_keys_may_shrink_and_grow_a_little_but_none_is_created() {
-        let limit = Limit { prefix: "k".to_owned(), keys: 10, bytes: 1000 };
-        let judged = |(keys, bytes), new: usize, old| {
-            let put = PutRequest { value: vec![0; new].into(), ..PutRequest::default() };
-            exceeded(&limit, Stored { keys, bytes }, [(&put, old)].into_iter()).unwrap_or_default()
-        };
-        assert_eq!(judged((9, 900), 100, None), "");
-        assert_eq!(judged((10, 900), 1, None), "10 keys");
-        assert_eq!(judged((9, 900), 101, None), "1000 bytes");
-        assert_eq!(judged((20, 1000), 150, Some(50)), "");
-        assert_eq!(judged((9, 1000), 151, Some(50)), "1000 bytes");
-        assert_eq!(judged((20, 5000), 50, Some(50)), "");
-    }
+/// What is under the prefix of each limit; empty if it has not been counted.
+pub(super) fn stored(view: &View, budgets: &BudgetsSet) -> Result<Vec<Limit>, storage::Error> {
+    let usage = limits::stored(view.keys().snapshot(), view.keys().revision(), budgets)?;
+    let each = budgets.limits().iter().zip(usage.unwrap_or_default().prefixes);
+    Ok(each
+        .map(|(limit, it)| Limit { prefix: limit.prefix.clone(), keys: it.keys, bytes: it.bytes })
+        .collect())
 }

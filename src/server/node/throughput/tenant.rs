@@ -8,8 +8,11 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::bucket::Bucket;
-use crate::node::Error;
+use super::{
+    allowances::Allowances,
+    bucket::Bucket,
+    priced::{METHODS, Method},
+};
 use base::{
     proto::throughput::{MinuteOfUsage, TenantUsage},
     telemetry::{METERS, TenantMeters},
@@ -18,26 +21,11 @@ use base::{
 
 const MINUTES_KEPT: usize = 60;
 
-/// Under which name a request is counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Method {
-    Range,
-    RangeStream,
-    Put,
-    DeleteRange,
-    Txn,
-    Compact,
-    Watch,
-    Lease,
-}
-
-const METHODS: [&str; 8] =
-    ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Compact", "Watch", "Lease"];
-
 pub(super) struct Tenant {
     /// `database/container`.
     pub(super) name: String,
     pub(super) bucket: Bucket,
+    pub(super) allowances: Allowances,
     pub(super) meters: TenantMeters,
     begun: Instant,
     kept: Mutex<Kept>,
@@ -50,20 +38,8 @@ struct Kept {
     minute: u64,
     /// What [`Bucket::read`] has said last.
     reading: (f64, bool),
-    /// What its lists have cost lately.
-    list: Option<f64>,
-}
-
-/// A request that has passed, to be told what it has cost.
-pub struct Charge {
-    tenant: Arc<Tenant>,
-    method: Method,
-    /// What was drawn for it in advance; `None` if it draws on no budget.
-    advance: Option<f64>,
-    /// Its connection, if it waits when the budget is spent.
-    flow: Option<u64>,
-    is_list: bool,
-    is_counted: bool,
+    /// What its scans have cost lately.
+    scan: Option<f64>,
 }
 
 impl Tenant {
@@ -72,6 +48,7 @@ impl Tenant {
         Arc::new(Tenant {
             name,
             bucket: Bucket::new(),
+            allowances: Allowances::new(),
             meters,
             begun: Instant::now(),
             kept: Mutex::default(),
@@ -91,14 +68,28 @@ impl Tenant {
         TenantUsage { name: self.name.clone(), rate, is_hungry, minutes }
     }
 
-    /// A list is taken to cost what the last ones have; the first, all that there is. Otherwise all
-    /// that arrive together would pass.
-    fn advance(&self, least: Option<Units>) -> f64 {
-        let of_list = || self.kept().list;
-        least.map(Units::get).or_else(of_list).unwrap_or_else(|| self.bucket.stock())
+    /// What a scan is taken to cost: as much as the last ones, and the first one all that there is.
+    /// Otherwise all that arrive together would pass.
+    pub(super) fn scan_estimate(&self) -> f64 {
+        let recent = self.kept().scan;
+        recent.unwrap_or_else(|| self.bucket.stock())
     }
 
-    fn throttled(&self) {
+    /// Updates [`Tenant::scan_estimate`].
+    pub(super) fn scanned(&self, price: Units) {
+        let mut kept = self.kept();
+        kept.scan = Some(kept.scan.map_or(price.get(), |before| (before + price.get()) / 2.0));
+    }
+
+    /// Adds to the metrics and to the current minute.
+    pub(super) fn count(&self, method: Method, requests: u64, price: Units) {
+        self.meters.count(method as usize, requests, price.get());
+        let minute = &mut self.kept().minutes[0];
+        minute.hundredths += price.0;
+        minute.requests += requests;
+    }
+
+    pub(super) fn throttled(&self) {
         self.kept().minutes[0].throttled += 1;
         self.meters.throttled();
     }
@@ -113,84 +104,5 @@ impl Tenant {
             kept.minutes.truncate(MINUTES_KEPT);
         }
         kept
-    }
-}
-
-impl Charge {
-    pub(super) fn free(tenant: Arc<Tenant>, method: Method) -> Charge {
-        Charge { tenant, method, advance: None, flow: None, is_list: false, is_counted: false }
-    }
-
-    /// `None` if it would have to wait. `least` is what it costs at least; `None` for a list.
-    pub(super) fn at_once(
-        tenant: Arc<Tenant>,
-        method: Method,
-        least: Option<Units>,
-    ) -> Option<Charge> {
-        let advance = tenant.advance(least);
-        tenant.bucket.try_take(advance).then(|| Charge::drawn(tenant, method, least, advance))
-    }
-
-    /// `waits` has its connection and its bytes; without, it is only noted that it would wait.
-    pub(super) async fn in_turn(
-        tenant: Arc<Tenant>,
-        method: Method,
-        least: Option<Units>,
-        waits: Option<(u64, usize)>,
-    ) -> Result<Charge, Error> {
-        let mut charge = match (Charge::at_once(tenant.clone(), method, least), waits) {
-            (Some(charge), _) => charge,
-            (None, None) => {
-                tenant.throttled();
-                Charge::free(tenant, method)
-            }
-            (None, Some(waits)) => {
-                tenant.throttled();
-                let begun = Instant::now();
-                let advance = tenant.bucket.take(waits, || tenant.advance(least)).await?;
-                tenant.meters.waited(begun.elapsed().as_secs_f64());
-                Charge::drawn(tenant, method, least, advance)
-            }
-        };
-        charge.flow = waits.map(|(flow, _)| flow);
-        Ok(charge)
-    }
-
-    fn drawn(tenant: Arc<Tenant>, method: Method, least: Option<Units>, advance: f64) -> Charge {
-        let mut charge = Charge::free(tenant, method);
-        (charge.advance, charge.is_list) = (Some(advance), least.is_none());
-        charge
-    }
-
-    /// Tells what it has cost, or a part of a stream. A request that ends without has cost its
-    /// advance.
-    pub fn pay(&mut self, price: Units) {
-        if let Some(advance) = &mut self.advance {
-            self.tenant.bucket.correct(price.get() - std::mem::take(advance));
-        }
-        let requests = u64::from(!std::mem::replace(&mut self.is_counted, true));
-        self.tenant.meters.count(self.method as usize, requests, price.get());
-        let mut kept = self.tenant.kept();
-        kept.minutes[0].hundredths += price.0;
-        kept.minutes[0].requests += requests;
-        if self.is_list && requests == 1 {
-            kept.list = Some(kept.list.map_or(price.get(), |before| (before + price.get()) / 2.0));
-        }
-    }
-
-    /// Waits until a stream may go on. One that has begun is not refused.
-    pub async fn go_on(&self) {
-        if let Some(flow) = self.flow.filter(|_| !self.tenant.bucket.try_take(0.0)) {
-            let _ = self.tenant.bucket.take((flow, 0), || 0.0).await;
-        }
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        if !self.is_counted {
-            self.is_list = false;
-            self.pay(Units((self.advance.unwrap_or(0.0) * 100.0) as u64));
-        }
     }
 }

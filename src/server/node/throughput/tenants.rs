@@ -6,9 +6,11 @@ use std::{
 };
 
 use super::tenant::Tenant;
+use crate::{state_machine::budgets::segments, storage::work::Segments};
 use base::{
     proto::throughput::{Budgets, Container},
     throughput::{DEFAULT_CONTAINER, SYSTEM_DATABASE},
+    types::KeyRange,
 };
 
 const ADMINS: &str = "admins";
@@ -19,11 +21,21 @@ pub(super) struct Tenants {
     pub(super) budgets: Budgets,
     /// The containers of the budgets, then the default one if they lack it, admins and heartbeats.
     pub(super) list: Vec<(Container, Arc<Tenant>)>,
-    /// Positions in the list; prefixes with the longest first.
+    /// Positions in the list.
     users: HashMap<String, usize>,
     certificates: HashMap<String, usize>,
-    prefixes: Vec<(String, usize)>,
+    /// By segment: of the prefixes that cover it the longest with a budget, or else the longest.
+    owners: Vec<Option<usize>>,
+    pub(super) segments: Arc<Segments>,
     default: usize,
+}
+
+/// The tenants as they apply to one caller. A tenant is given by its position in the list.
+#[derive(Clone)]
+pub(super) struct Payers {
+    pub(super) tenants: Arc<Tenants>,
+    /// That of the user or of the certificate.
+    caller: Option<usize>,
 }
 
 impl Tenants {
@@ -56,11 +68,17 @@ impl Tenants {
         let users = admins.clone().chain(positions(|it| &it.users)).collect();
         let certificates = admins.chain(positions(|it| &it.certificates)).collect();
         let mut prefixes = positions(|it| &it.prefixes);
-        prefixes.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.len()));
+        prefixes.sort_by_key(|(prefix, at)| (containers[*at].has_budget(), prefix.len()));
+        let owner = |start: &bytes::Bytes| {
+            prefixes.iter().rfind(|(prefix, _)| start.starts_with(prefix.as_bytes())).map(|it| it.1)
+        };
+        let segments = segments(&budgets);
+        let owners = segments.starts().iter().map(owner).collect();
         let mut before: BTreeMap<_, _> = before.iter().map(|(_, it)| (&it.name, it)).collect();
         let with_tenant = |container: Container| {
             let name = container.full_name();
             let tenant = before.remove(&name).cloned().unwrap_or_else(|| Tenant::new(name, region));
+            tenant.allowances.configure(&budgets, &container);
             (container, tenant)
         };
         let list = containers.into_iter().map(with_tenant).collect();
@@ -68,33 +86,54 @@ impl Tenants {
             gone.bucket.set_rate(None);
             gone.meters.forget();
         }
-        Tenants { budgets, list, users, certificates, prefixes, default }
+        Tenants { budgets, list, users, certificates, owners, segments, default }
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Tenant>> {
         self.list.iter().map(|(_, tenant)| tenant)
     }
 
-    pub(super) fn heartbeats(&self) -> Arc<Tenant> {
-        self.list[self.list.len() - 1].1.clone()
+    pub(super) fn heartbeats(&self) -> &Tenant {
+        &self.list[self.list.len() - 1].1
     }
 
-    /// The first that has a budget of: the user's, the certificate's, those of the key. Admins have
-    /// one without a bound. If none has, the first at all.
-    pub(super) fn of(
-        &self,
-        user: &str,
-        certificate: Option<&str>,
-        key: Option<&[u8]>,
-    ) -> Arc<Tenant> {
-        let callers =
-            [self.users.get(user), certificate.and_then(|name| self.certificates.get(name))];
-        let has_key = |prefix: &String| key.is_some_and(|key| key.starts_with(prefix.as_bytes()));
-        let of_key = self.prefixes.iter().filter(|(prefix, _)| has_key(prefix)).map(|(_, at)| at);
-        let mut all = callers.into_iter().flatten().chain(of_key).copied().peekable();
-        let first = all.peek().copied().unwrap_or(self.default);
-        let counts = |at: &usize| *at == self.list.len() - 2 || self.list[*at].0.has_budget();
-        self.list[all.find(counts).unwrap_or(first)].1.clone()
+    pub(super) fn payers(self: Arc<Self>, user: &str, certificate: Option<&str>) -> Payers {
+        let by_certificate = certificate.and_then(|name| self.certificates.get(name));
+        let caller = self.choose([self.users.get(user).copied(), by_certificate.copied()]);
+        Payers { tenants: self, caller }
+    }
+
+    /// The first that has a budget, or else the first. Admins have a budget without a bound.
+    fn choose(&self, candidates: [Option<usize>; 2]) -> Option<usize> {
+        let has_budget = |at: &usize| *at == self.list.len() - 2 || self.list[*at].0.has_budget();
+        let mut all = candidates.into_iter().flatten();
+        all.clone().find(has_budget).or_else(|| all.next())
+    }
+}
+
+impl Payers {
+    pub(super) fn tenant(&self, at: usize) -> &Tenant {
+        &self.tenants.list[at].1
+    }
+
+    /// Who pays for a key.
+    pub(super) fn of_key(&self, key: &[u8]) -> usize {
+        self.of_segment(self.tenants.segments.of(key))
+    }
+
+    /// All who may pay for a range, each once and in the order of the list; never none.
+    pub(super) fn of(&self, keys: Option<&KeyRange>) -> Vec<usize> {
+        // No prefix is empty, so nobody owns the first segment.
+        let segments = keys.map_or(0..1, |keys| self.tenants.segments.overlapping(keys));
+        let mut all: Vec<usize> = segments.map(|segment| self.of_segment(segment)).collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    fn of_segment(&self, segment: usize) -> usize {
+        let tenants = &self.tenants;
+        tenants.choose([self.caller, tenants.owners[segment]]).unwrap_or(tenants.default)
     }
 }
 
@@ -110,9 +149,10 @@ mod tests {
             {"name": "certificate", "certificates": ["api"], "throughput": 400},
             {"name": "short", "prefixes": ["/a"], "throughput": 400},
             {"name": "long", "prefixes": ["/a/b"], "throughput": 400}]}"#;
-        let tenants = Tenants::new(serde_json::from_str(budgets).unwrap(), "", &[]);
+        let tenants = Arc::new(Tenants::new(serde_json::from_str(budgets).unwrap(), "", &[]));
         let of = |user, certificate, key: &str| {
-            tenants.of(user, certificate, Some(key.as_bytes())).name.clone()
+            let payers = tenants.clone().payers(user, certificate);
+            payers.tenant(payers.of_key(key.as_bytes())).name.clone()
         };
         assert_eq!(of("u", Some("api"), "/a"), "EtcdDB/user");
         assert_eq!(of("c", Some("api"), "/a"), "EtcdDB/certificate");

@@ -10,7 +10,7 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::{
-    grpc::{Extent, Metrics, gate::Admission, gated, require_leader::Leadership},
+    grpc::{Extent, Metrics, gated, readiness::Readiness, require_leader::Leadership},
     node::{Error, Serves},
     settings::Settings,
 };
@@ -96,7 +96,7 @@ async fn make(sent: Sent, offered: Way) -> (Way, Vec<String>) {
     let mut registry = Registry::default();
     let (_leader, nobody) = watch::channel(None);
     let gate = Arc::new(Gate {
-        admission: Admission {
+        readiness: Readiness {
             leadership: Leadership::new(nobody, || Duration::from_secs(1)),
             serves: Arc::new(|| Serves::Everybody),
         },

@@ -25,6 +25,7 @@ fn entry(term: u64, node: u64, proposal: Option<u64>) -> Outcome {
         id: LogId { term, node, index: 1 },
         content: proposal.map_or(Content::Blank, |it| Content::Command(origin(it))),
         applied: Applied {
+            work: Vec::new(),
             reply: Ok(Reply::Done),
             revision: Revision::from_wire(1).unwrap(),
             events: Vec::new(),

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use crate::{
     node::{
         Ended, Node, Options,
+        admission::Admission,
         care::{self, Care, Reception},
         connect::{self, Clusters, Desk, Passage, PassageParts},
         credentials::{self, Credentials},
@@ -75,20 +76,20 @@ impl Handles {
         let credentials = credentials(options, raft, storage, told, (&proposer, &reader));
         let membership = membership(options, raft, &leader, (&proposer, &reader), &end);
         let versions = versions(options, raft, told, (&proposer, &programs));
-        let downgrades = Downgrades { proposer: proposer.clone(), reader: reader.clone() };
         let space = space(options, storage, told, (&proposer, &reader));
         let (leases, renewing) = Leases::new(raft.clone(), leader.clone(), reader.clone(), timeout);
         let (passage, passing) =
             passage(raft, told, (&proposer, &reader), (&leases, &credentials), timeout);
         let formats =
             FormatKeeper { proposer: proposer.clone(), members: told.members.clone(), programs };
-        let priced =
-            priced(options, raft, told, (&proposer, &reader), (&watch, &credentials, &formats));
+        let priced = priced(options, raft, told, (&proposer, &reader), &formats);
         let (throughput, pricing) = Throughput::new(priced, ledger);
+        let admission = Admission::new(&credentials, &reader, &space, &passage, &throughput);
         let cared = cared(options, (raft, storage), told, (&proposer, &reader), end);
         let (care, caring) = Care::new(cared, &answers.reception);
         let node = Node {
             care,
+            downgrades: Downgrades { proposer: proposer.clone(), reader: reader.clone() },
             throughput,
             formats,
             clusters: Clusters { raft: raft.clone(), leader: leader.clone() },
@@ -100,14 +101,14 @@ impl Handles {
             reader,
             watch,
             leases,
-            regions: Regions::new(&credentials, &membership, &placement),
+            regions: Regions::new(&admission, &membership, &placement),
             survivors,
             membership,
-            downgrades,
             saver: Saver::new(storage.clone(), options.state_dir.clone()),
             status: status(options, raft, storage, told),
             space,
             credentials,
+            admission,
         };
         let connected = connect::run(connected(options, raft, told, &node), inbox).boxed();
         let serving = [proposing.boxed(), reading.boxed(), renewing.boxed(), passing, caring];
@@ -140,7 +141,7 @@ fn priced(
     raft: &Raft,
     told: &Told,
     (proposer, reader): (&Proposer, &Reader),
-    (hub, credentials, formats): (&WatchHub, &Credentials, &FormatKeeper),
+    formats: &FormatKeeper,
 ) -> throughput::Parts {
     throughput::Parts {
         own: options.identity.member,
@@ -148,8 +149,6 @@ fn priced(
         raft: raft.clone(),
         proposer: proposer.clone(),
         reader: reader.clone(),
-        hub: hub.clone(),
-        credentials: credentials.clone(),
         formats: formats.clone(),
         members: told.members.clone(),
         budgets: told.budgets.clone(),

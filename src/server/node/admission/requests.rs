@@ -1,0 +1,142 @@
+//! What each step of admission needs to know about a request.
+
+use crate::{
+    auth::Access,
+    mvcc::txn::is_read_only,
+    node::{Freshness, Priced, space::cost},
+    state_machine::{Denied, Judge, limits::Write},
+};
+use base::proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest, request_op::Request,
+};
+
+/// A request about keys or leases.
+pub trait Admissible: Priced {
+    /// # Errors
+    /// The caller lacks a permission that the request needs.
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied>;
+
+    /// For a request whose service checks permissions in a view before it does any work: how fresh
+    /// the permissions must be to deny it.
+    fn checked_in_view(&self) -> Option<Freshness> {
+        None
+    }
+
+    /// Bytes that it takes of the store's quota.
+    fn space(&self) -> u64 {
+        0
+    }
+
+    /// `None` if no storage limit can refuse it.
+    fn write(&self) -> Option<Write<'_>> {
+        None
+    }
+}
+
+fn freshness(is_serializable: bool) -> Freshness {
+    if is_serializable { Freshness::Any } else { Freshness::Linearizable }
+}
+
+impl Admissible for RangeRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.range(self)
+    }
+
+    fn checked_in_view(&self) -> Option<Freshness> {
+        Some(freshness(self.serializable))
+    }
+}
+
+impl Admissible for PutRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.put(self)
+    }
+
+    fn space(&self) -> u64 {
+        cost::put(self)
+    }
+
+    fn write(&self) -> Option<Write<'_>> {
+        Some(Write::Put(self))
+    }
+}
+
+impl Admissible for DeleteRangeRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.delete_range(self)
+    }
+}
+
+impl Admissible for TxnRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.txn(self)
+    }
+
+    fn checked_in_view(&self) -> Option<Freshness> {
+        let is_serializable = |it: &RequestOp| match &it.request {
+            Some(Request::RequestRange(range)) => range.serializable,
+            Some(_) | None => false,
+        };
+        let mut operations = self.success.iter().chain(&self.failure);
+        is_read_only(self).then(|| freshness(operations.all(is_serializable)))
+    }
+
+    fn space(&self) -> u64 {
+        cost::txn(self)
+    }
+
+    fn write(&self) -> Option<Write<'_>> {
+        (self.space() > 0).then_some(Write::Txn(self))
+    }
+}
+
+impl Admissible for CompactionRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.root()
+    }
+}
+
+impl Admissible for LeaseGrantRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.user()
+    }
+
+    fn space(&self) -> u64 {
+        cost::LEASE
+    }
+}
+
+impl Admissible for LeaseRevokeRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.user()?;
+        judge.lease_keys(self.id, Access::Write)
+    }
+}
+
+/// Renewing a lease keeps its keys, so the caller must be allowed to write them.
+impl Admissible for LeaseKeepAliveRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.user()?;
+        judge.lease_keys(self.id, Access::Write)
+    }
+
+    fn checked_in_view(&self) -> Option<Freshness> {
+        Some(Freshness::Linearizable)
+    }
+}
+
+impl Admissible for LeaseTimeToLiveRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.user()?;
+        if self.keys { judge.lease_keys(self.id, Access::Read) } else { Ok(()) }
+    }
+}
+
+/// The service checks the keys of the leases once it has the list.
+impl Admissible for LeaseLeasesRequest {
+    fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
+        judge.user()
+    }
+}

@@ -1,0 +1,209 @@
+//! Measures what a request does in the store, by the part of the key space where it does it.
+//!
+//! The meter is a property of the thread, so that the functions that read rows need no parameter
+//! for it. Without a meter, a note costs one read of a thread-local variable.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    future::poll_fn,
+    ops::{AddAssign, Range},
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+
+use super::tables;
+use base::types::KeyRange;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Meter>> = const { RefCell::new(None) };
+}
+
+/// Operations on the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Iterators opened.
+    pub scans: u64,
+    /// Rows that an iterator has stepped over.
+    pub rows: u64,
+    /// Rows found by their key.
+    pub seeks: u64,
+    pub bytes_read: u64,
+    pub bytes_written: u64,
+    pub keys_deleted: u64,
+}
+
+/// The key space, divided into consecutive segments.
+#[derive(Debug)]
+pub struct Segments {
+    /// The first key of each, in order; the first is empty.
+    starts: Vec<Bytes>,
+    /// The same as the index stores keys, which keeps their order.
+    escaped: Vec<Vec<u8>>,
+}
+
+/// The work of one request in each segment. Clones share it.
+#[derive(Clone)]
+pub struct Meter(Arc<Readings>);
+
+struct Readings {
+    segments: Arc<Segments>,
+    by_segment: Mutex<BTreeMap<usize, Work>>,
+}
+
+impl Work {
+    /// A step over a row of this size.
+    pub fn row(bytes: usize) -> Work {
+        Work { rows: 1, bytes_read: bytes as u64, ..Work::default() }
+    }
+
+    /// A search for a row of this size.
+    pub fn seek(bytes: usize) -> Work {
+        Work { seeks: 1, bytes_read: bytes as u64, ..Work::default() }
+    }
+
+    /// The work of a command that `members` apply. The prices of changes include their replication.
+    pub fn replicated(self, members: u64) -> Work {
+        Work {
+            scans: self.scans * members,
+            rows: self.rows * members,
+            seeks: self.seeks * members,
+            bytes_read: self.bytes_read * members,
+            ..self
+        }
+    }
+}
+
+impl AddAssign for Work {
+    fn add_assign(&mut self, other: Work) {
+        self.scans += other.scans;
+        self.rows += other.rows;
+        self.seeks += other.seeks;
+        self.bytes_read += other.bytes_read;
+        self.bytes_written += other.bytes_written;
+        self.keys_deleted += other.keys_deleted;
+    }
+}
+
+impl Segments {
+    /// A segment starts at each of these keys, which may repeat and come in any order.
+    pub fn new(starts: impl Iterator<Item = Bytes>) -> Segments {
+        let mut starts: Vec<Bytes> = starts.chain([Bytes::new()]).collect();
+        starts.sort();
+        starts.dedup();
+        Segments { escaped: starts.iter().map(|key| tables::escaped(key)).collect(), starts }
+    }
+
+    /// The first key of each segment.
+    pub fn starts(&self) -> &[Bytes] {
+        &self.starts
+    }
+
+    /// The number of the segment with this key.
+    pub fn of(&self, key: &[u8]) -> usize {
+        self.starts[1..].partition_point(|start| **start <= *key)
+    }
+
+    /// The numbers of the segments that a range overlaps; for an empty range, that of its start.
+    pub fn overlapping(&self, range: &KeyRange) -> Range<usize> {
+        let first = self.of(range.start());
+        let end = match range {
+            KeyRange::One(_) => first,
+            KeyRange::Between(_, end) => self.starts.partition_point(|start| start < end),
+            KeyRange::From(_) => self.starts.len(),
+        };
+        first..end.max(first + 1)
+    }
+}
+
+impl Meter {
+    pub fn new(segments: Arc<Segments>) -> Meter {
+        Meter(Arc::new(Readings { segments, by_segment: Mutex::default() }))
+    }
+
+    /// That of this thread, to be passed to another one that works for the same request.
+    pub fn current() -> Option<Meter> {
+        CURRENT.with_borrow(Option::clone)
+    }
+
+    /// The work since the last call, by the first key of each segment.
+    pub fn take(&self) -> Vec<(Bytes, Work)> {
+        let mut all = self.0.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
+        let each = std::mem::take(&mut *all).into_iter();
+        each.map(|(segment, work)| (self.0.segments.starts[segment].clone(), work)).collect()
+    }
+
+    /// Runs a future with this meter.
+    pub async fn around<T>(self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        poll_fn(|context| measure(Some(&self), || future.as_mut().poll(context))).await
+    }
+}
+
+/// Runs a function with a meter, if there is one.
+pub fn measure<T>(meter: Option<&Meter>, function: impl FnOnce() -> T) -> T {
+    /// Puts the previous meter back, also after a panic.
+    struct Restore(Option<Meter>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CURRENT.set(self.0.take());
+        }
+    }
+
+    let _restore = meter.map(|meter| Restore(CURRENT.replace(Some(meter.clone()))));
+    function()
+}
+
+/// Records work on a key.
+pub fn note(key: &[u8], work: Work) {
+    record(work, |segments| segments.of(key));
+}
+
+/// The same for a key that is [`tables::escaped`].
+pub fn note_escaped(key: &[u8], work: Work) {
+    record(work, |segments| segments.escaped[1..].partition_point(|start| **start <= *key));
+}
+
+fn record(work: Work, segment: impl FnOnce(&Segments) -> usize) {
+    CURRENT.with_borrow(|meter| {
+        if let Some(Meter(readings)) = meter {
+            let mut all = readings.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
+            *all.entry(segment(&readings.segments)).or_default() += work;
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn segments() -> Arc<Segments> {
+        Arc::new(Segments::new(["c", "b", "c"].map(Bytes::from).into_iter()))
+    }
+
+    #[test]
+    fn a_range_overlaps_the_segments_that_may_hold_its_keys() {
+        let of = |key: &'static str, end: &'static str| {
+            segments().overlapping(&KeyRange::from_wire(key.into(), end.into()))
+        };
+        assert_eq!([of("a", ""), of("b", ""), of("b", "c")], [0..1, 1..2, 1..2]);
+        assert_eq!([of("a", "b\0"), of("b", "\0"), of("z", "a")], [0..2, 1..3, 2..3]);
+    }
+
+    #[test]
+    fn work_is_recorded_by_segment_and_only_while_it_is_measured() {
+        let meter = Meter::new(segments());
+        measure(Some(&meter), || {
+            note(b"b", Work::row(1));
+            note_escaped(&tables::escaped(b"b"), Work::row(2));
+            note_escaped(&tables::escaped(b"a\0"), Work::seek(4));
+        });
+        note(b"c", Work::row(8));
+        let both = Work { rows: 2, ..Work::row(3) };
+        assert_eq!(meter.take(), [("".into(), Work::seek(4)), ("b".into(), both)]);
+        assert_eq!(meter.take(), []);
+    }
+}
