@@ -70,6 +70,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".orrery.peer.Request.request.clusters")
         .boxed(".orrery.peer.Request.request.care")
         .boxed(".orrery.peer.Reply.reply.care")
+        .field_attribute(
+            ".orrery.Limit.bytes",
+            "#[serde(deserialize_with = \"crate::size::deserialize\")]",
+        )
         // It holds secrets.
         .skip_debug([".orrery.Source"])
         .compile_fds(services)?;

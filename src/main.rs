@@ -15,19 +15,26 @@ const ETCDUTL: &str = "etcdutl";
 fn main() -> ExitCode {
     run(tool::arguments().collect()).unwrap_or_else(|error| {
         // Causes behind the message are part of the one line.
-        eprintln!("orrery: {error:#}");
+        eprintln!("Error: {error:#}");
         ExitCode::FAILURE
     })
 }
 
-fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+fn run(mut arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     if tool::program() == ETCDUTL {
         base::permissions::restrict_umask();
         return server::cli::etcdutl(arguments);
     }
+    if arguments.first().is_some_and(|first| first == "help") {
+        arguments.remove(0);
+        if arguments.first().is_none_or(|first| first == "help") {
+            return Ok(tool::print(server::cli::USAGE));
+        }
+        arguments.push("--help".into());
+    }
     let word = arguments.first().and_then(|first| first.to_str());
     match word.and_then(tools::named) {
         Some(tool) => tool(arguments),
-        None => server::cli::run(arguments),
+        None => server::cli::run(arguments, &tools::COMMANDS.map(|(name, _)| name)),
     }
 }

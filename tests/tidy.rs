@@ -6,162 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Each module of `src/base` and `src/server` with what of these it may import besides itself,
-/// lowest layer first. Cargo keeps the crates apart; the tools are free among themselves.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("proto", &["types"]),
-    ("characters", &[]),
-    ("objects", &[]),
-    ("bbolt", &[]),
-    ("log", &["types"]),
-    ("tls", &[]),
-    ("permissions", &[]),
-    ("panics", &[]),
-    ("telemetry", &["types", "permissions", "panics"]),
-    ("region", &["types", "proto"]),
-    ("throughput", &["types", "proto"]),
-    ("data_dir", &["types", "proto", "permissions"]),
-    ("network", &["permissions"]),
-    ("tool", &["proto", "tls"]),
-    ("settings", &[]),
-    ("storage", &["types", "panics"]),
-    ("cluster", CORE_PART),
-    ("lease", CORE_PART),
-    ("mvcc", CORE_PART),
-    ("auth", CORE_PART),
-    ("alarm", CORE_PART),
-    ("connection", CORE_PART),
-    ("state_machine", CORE),
-    (
-        "exchange",
-        &[
-            "state_machine",
-            "mvcc",
-            "lease",
-            "auth",
-            "cluster",
-            "alarm",
-            "bbolt",
-            "storage",
-            "types",
-            "proto",
-        ],
-    ),
-    ("watch", CORE),
-    (
-        "raft",
-        &[
-            "state_machine",
-            "watch",
-            "settings",
-            "storage",
-            "log",
-            "cluster",
-            "types",
-            "proto",
-            "network",
-            "tls",
-            "telemetry",
-        ],
-    ),
-    (
-        "backup",
-        &[
-            "raft",
-            "state_machine",
-            "mvcc",
-            "storage",
-            "log",
-            "characters",
-            "panics",
-            "types",
-            "proto",
-        ],
-    ),
-    ("source", &["storage", "proto", "network", "tls", "tool"]),
-    ("node", LOWER),
-    ("grpc", EDGE),
-    (
-        "http",
-        &[
-            "settings",
-            "grpc",
-            "objects",
-            "node",
-            "proto",
-            "types",
-            "state_machine",
-            "mvcc",
-            "lease",
-            "auth",
-            "cluster",
-            "alarm",
-            "watch",
-            "tls",
-            "telemetry",
-        ],
-    ),
-    ("cli", ALL),
-    ("config", ALL),
-    ("lib", ALL),
-];
+#[path = "tidy/layers.rs"]
+mod layers;
 
-const CORE_PART: &[&str] = &["storage", "types", "proto"];
-const CORE: &[&str] = &[
-    "mvcc",
-    "lease",
-    "auth",
-    "cluster",
-    "alarm",
-    "connection",
-    "region",
-    "storage",
-    "types",
-    "proto",
-];
-/// Of the core, the edge imports the error enums.
-const EDGE: &[&str] = &[
-    "settings",
-    "node",
-    "proto",
-    "types",
-    "state_machine",
-    "mvcc",
-    "lease",
-    "auth",
-    "cluster",
-    "alarm",
-    "connection",
-    "source",
-    "region",
-    "throughput",
-    "watch",
-    "tls",
-    "telemetry",
-];
-/// Stands for every module.
-const ALL: &[&str] = &["*"];
-/// Stands for every module that comes before it.
-const LOWER: &[&str] = &["panics", "<"];
-
-/// The floors of `node`, lowest first: each uses itself and those below. Its other modules are what
-/// all of them share.
-const FLOORS: &[&str] = &[
-    "state",
-    "members",
-    "requests",
-    "credentials",
-    "space",
-    "leader",
-    "connect",
-    "throughput",
-    "admission",
-    "care",
-    "orders",
-    "upkeep",
-    "start_up",
-];
+use layers::{ALL, FLOORS, LAYERS, LOWER};
 
 /// Modules that every member must run to the same bytes.
 const DETERMINISTIC: &[&str] = &[
@@ -496,3 +344,7 @@ fn visit(folder: &Path, check: &mut dyn FnMut(&Path, &str)) {
 #[cfg(test)]
 #[path = "tidy/tests.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "tidy/edge.rs"]
+mod edge;

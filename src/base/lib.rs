@@ -17,5 +17,9 @@ pub mod throughput;
 pub mod tls;
 
 pub mod characters;
+pub mod duration;
 pub mod objects;
+pub mod secrets;
+pub mod size;
+pub mod small_file;
 pub mod tool;

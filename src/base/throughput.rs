@@ -156,7 +156,15 @@ fn check_name(name: &str) -> Result<(), Invalid> {
     match name {
         SYSTEM_DATABASE => Err(Invalid::Reserved),
         _ if is_name(name) => Ok(()),
-        _ => Err(Invalid::Name(name.to_owned())),
+        _ => Err(Invalid::Name(quoted(name))),
+    }
+}
+
+/// As much of a name as an error repeats.
+fn quoted(name: &str) -> String {
+    match name.char_indices().nth(2 * NAME_BYTES_MAX) {
+        Some((end, _)) => format!("{}…", &name[..end]),
+        None => name.to_owned(),
     }
 }
 
@@ -180,7 +188,7 @@ fn check_distinct(what: &'static str, all: impl Iterator<Item = String>) -> Resu
             return Err(Invalid::Empty(what));
         }
         if let Some(again) = seen.replace(one) {
-            return Err(Invalid::Twice(what, again));
+            return Err(Invalid::Twice(what, quoted(&again)));
         }
     }
     if seen.len() > ENTRIES_MAX { Err(Invalid::TooMany(what)) } else { Ok(()) }

@@ -282,6 +282,11 @@ impl Versions {
     }
 }
 
+/// A verifier that only checks that a server has the key of its certificate.
+pub(crate) fn accept_any_server() -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
+    Arc::new(anybody::Accept::new(&provider()))
+}
+
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }

@@ -3,6 +3,8 @@
 
 pub mod client;
 pub mod failure;
+pub mod password;
+pub mod report;
 pub mod table;
 
 use std::{
@@ -15,7 +17,7 @@ use std::{
 
 use clap::{
     Args, Parser, ValueEnum,
-    error::{ContextKind, ErrorKind},
+    error::{ContextKind, ContextValue, ErrorKind},
 };
 
 use failure::{Failure, failed};
@@ -31,13 +33,14 @@ pub fn plain(error: &std::io::Error) -> String {
 #[derive(Debug, Args)]
 pub struct Output {
     /// Output format.
-    #[arg(long = "output", short = 'o', global = true, default_value = "table")]
-    #[arg(alias = "write-out", short_alias = 'w', value_name = "OUTPUT")]
+    #[arg(long = "write-out", short = 'w', global = true, default_value = "table")]
+    #[arg(visible_alias = "output", visible_short_alias = 'o', value_name = "FORMAT")]
     pub format: Format,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
+    #[value(alias = "simple")]
     Table,
     Json,
 }
@@ -51,7 +54,11 @@ pub enum Parsed<A> {
 
 /// Reads a command line; what is wrong with it is said in one line.
 pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> {
-    match A::try_parse_from(arguments) {
+    // Usage lines would otherwise begin with the first argument, without the program.
+    let command = A::command();
+    let name = command.get_name().to_owned();
+    let matches = command.bin_name(name).try_get_matches_from(arguments);
+    match matches.and_then(|matches| A::from_arg_matches(&matches)) {
         Ok(arguments) => Ok(Parsed::Run(arguments)),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -59,11 +66,19 @@ pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> 
             }
             ErrorKind::UnknownArgument => {
                 let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-                Err(failed(format!("unknown flag: {}", flag.unwrap_or_default())))
+                Err(failed(format!(
+                    "unknown flag: {}{}",
+                    flag.unwrap_or_default(),
+                    suggestion(&error)
+                )))
             }
             ErrorKind::InvalidSubcommand => {
                 let word = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
-                Err(failed(format!("unknown command {:?}", word.unwrap_or_default())))
+                Err(failed(format!(
+                    "unknown command {:?}{}",
+                    word.unwrap_or_default(),
+                    suggestion(&error)
+                )))
             }
             _ => {
                 let text = error.to_string();
@@ -73,6 +88,20 @@ pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> 
             }
         },
     }
+}
+
+/// The end of a message about an unknown flag or command; empty if none is similar.
+pub fn suggestion(error: &clap::Error) -> String {
+    let similar = match error
+        .get(ContextKind::SuggestedSubcommand)
+        .or(error.get(ContextKind::SuggestedArg))
+    {
+        Some(ContextValue::String(one)) => Some(one),
+        // The most similar is last.
+        Some(ContextValue::Strings(all)) => all.last(),
+        Some(_) | None => None,
+    };
+    similar.map(|word| format!("; did you mean {word:?}?")).unwrap_or_default()
 }
 
 /// Prints a tool's output. The tool has then succeeded, whether or not anything reads it.

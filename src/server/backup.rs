@@ -15,6 +15,7 @@
 
 mod access;
 mod client;
+mod credentials_file;
 mod entries;
 mod history;
 mod inventory;

@@ -18,8 +18,10 @@ mod progress;
 mod serve;
 mod snapshot;
 mod upkeep;
+mod version;
 mod wal_dir;
 
+pub use crate::config::USAGE;
 pub use etcdutl::run as etcdutl;
 
 use std::{ffi::OsString, process::ExitCode};
@@ -27,23 +29,29 @@ use std::{ffi::OsString, process::ExitCode};
 use serde_json::Map;
 
 use crate::config::{self, Asked, Config};
-use base::{telemetry, tool::print};
+use base::{
+    telemetry,
+    tool::{print, suggestion},
+};
 
 /// The exit status of Go's flag package for wrong flags.
 const USAGE_EXIT: u8 = 2;
 
 /// Runs a member, or one of the tools that read its files. Mistakes in a member's flags are
-/// reported as etcd reports them.
+/// reported as etcd reports them. `other_commands` are suggested for a mistyped one.
 ///
 /// # Errors
 /// What went wrong in a tool.
-pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow::Result<ExitCode> {
     base::permissions::restrict_umask();
-    if arguments.first().is_some_and(|first| first == "snapshot") {
-        return snapshot::run(arguments);
-    }
-    if arguments.first().is_some_and(|first| care::WORDS.iter().any(|word| first == word)) {
-        return care::run(arguments);
+    match arguments.first().and_then(|first| first.to_str()) {
+        Some("snapshot") => return snapshot::run(arguments),
+        Some("version") => return version::run(arguments),
+        Some(word) if care::WORDS.contains(&word) => return care::run(arguments),
+        Some(word) if word.starts_with(char::is_alphabetic) => {
+            return Err(unknown_command(word, other_commands));
+        }
+        Some(_) | None => {}
     }
     match Config::of_process(arguments) {
         Ok(Asked::Print(text)) => Ok(print(&text)),
@@ -52,11 +60,22 @@ pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     }
 }
 
+/// The message begins with etcd's for such an argument.
+fn unknown_command(word: &str, other_commands: &[&'static str]) -> anyhow::Error {
+    let names = ["help", "snapshot", "version"].iter().chain(&care::WORDS).chain(other_commands);
+    let all = clap::Command::new("orrery").disable_help_subcommand(true);
+    let parsed =
+        all.subcommands(names.map(clap::Command::new)).try_get_matches_from(["orrery", word]);
+    let hint = parsed.err().map(|error| suggestion(&error)).filter(|hint| !hint.is_empty());
+    let hint = hint.as_deref().unwrap_or("; `orrery help` lists the commands");
+    anyhow::anyhow!("{word:?} is not a valid flag or command{hint}")
+}
+
 /// Refuses as etcd does: malformed flags with the usage and exit status 2, an invalid value with a
 /// line in the log and exit status 1.
 fn refuse(error: &config::Error) -> ExitCode {
     if error.is_usage() {
-        eprintln!("{error}\n{}", config::USAGE);
+        eprintln!("{error}\n{}", USAGE);
         return ExitCode::from(USAGE_EXIT);
     }
     let mut fields = Map::new();

@@ -25,6 +25,7 @@ mod yaml;
 
 use std::path::PathBuf;
 
+pub(crate) use self::help::version;
 pub use auth::{Auth, AuthToken};
 pub use care::{Care, advice, is_flag};
 pub use cluster::{ClusterState, Founding};

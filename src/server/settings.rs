@@ -2,12 +2,12 @@
 //! the configuration file and its help text follow. Code that needs one takes its member's
 //! [`Settings`] and reads the field.
 
-pub(crate) mod duration;
 mod flag;
 pub(crate) mod number;
 
 use std::time::Duration;
 
+use base::duration;
 pub(crate) use flag::{Effect, Flag, Kind, Section, flag};
 
 /// Types of plain values.

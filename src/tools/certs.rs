@@ -9,9 +9,10 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use clap::{Parser, error::ErrorKind};
+use clap::Parser;
 
 use base::tls::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, Pair, Usage, covers};
+use base::tool::{Parsed, parse};
 
 /// Make CAs and certificates for members and clients.
 ///
@@ -22,7 +23,7 @@ use base::tls::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, Pair, Usage, covers};
 #[command(name = "orrery certs")]
 struct Arguments {
     /// Directory to write to; made if it is not there.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", visible_alias = "dir")]
     out: PathBuf,
 
     /// Names and IP addresses at which members are reached.
@@ -43,24 +44,12 @@ const SHARED_CA: &str = "warning: one CA signs for peers and clients, so a clien
 
 /// `arguments` begin with the word `certs`.
 pub(crate) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
-    let arguments = match Arguments::try_parse_from(arguments) {
-        Ok(arguments) => arguments,
-        Err(error) if error.kind() == ErrorKind::DisplayHelp => {
-            return Ok(base::tool::print(&error.to_string()));
-        }
-        Err(error) => {
-            return Err(anyhow!("certs: {}", in_one_line(&error.to_string())));
-        }
+    let arguments = match parse(arguments).map_err(|it| anyhow!("certs: {}", it.message))? {
+        Parsed::Print(text) => return Ok(base::tool::print(&text)),
+        Parsed::Run(arguments) => arguments,
     };
     let made = make(&arguments).context("certs")?;
     Ok(base::tool::print(&format!("{} certificates made in {}\n", made, arguments.out.display())))
-}
-
-/// The first paragraph of clap's message; usage and hints follow it.
-fn in_one_line(message: &str) -> String {
-    let paragraph = message.split("\n\n").next().unwrap_or_default();
-    let words: Vec<&str> = paragraph.split_whitespace().collect();
-    words.join(" ").trim_start_matches("error: ").to_owned()
 }
 
 /// How many certificates were made, the authority's not counted.

@@ -25,9 +25,8 @@ use self::{calm::Members, fault::Target};
 use super::{
     detached,
     output::{DIRECTORY, Instance, Output},
-    sla::duration,
 };
-use base::tool::{Parsed, parse};
+use base::tool::{Parsed, client::duration, parse};
 
 /// The longest that anything may stay broken.
 const LASTING_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -41,6 +40,7 @@ const LASTING_MAX: Duration = Duration::from_secs(24 * 3600);
 struct Arguments {
     /// The directory that `orrery up` made.
     #[arg(long, short = 'o', global = true, value_name = "DIR", default_value = DIRECTORY)]
+    #[arg(visible_alias = "dir")]
     output: PathBuf,
 
     /// How long it stays broken: 500ms, 30s, 10m.

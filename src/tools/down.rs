@@ -31,6 +31,7 @@ struct Arguments {
         default_value = output::DIRECTORY,
         alias = "output-directory"
     )]
+    #[arg(visible_alias = "dir")]
     output: PathBuf,
 
     /// Stop the processes and remove nothing, so that orrery up goes on with what is there.

@@ -21,22 +21,25 @@ use std::{ffi::OsString, process::ExitCode};
 /// Runs with the arguments after the program's name, which begin with the tool's.
 pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 
+/// The tools that people run, by their names.
+pub const COMMANDS: [(&str, Tool); 10] = [
+    ("certs", certs::run),
+    ("cluster", cluster::run),
+    ("throughput", throughput::run),
+    ("region", region::run),
+    ("chaos", chaos::run),
+    ("sla", sla::run),
+    ("up", up::run),
+    ("verify", verify::run),
+    ("down", down::run),
+    ("wan", wan::run),
+];
+
+/// Those that the tools start for themselves.
+const INTERNAL: [(&str, Tool); 3] =
+    [(detached::WORD, detached::run), (kept::WORD, kept::run), (kept::BOUND, kept::become_bound)];
+
 /// The tool that a first argument asks for; `None` where it is meant for the server.
 pub fn named(word: &str) -> Option<Tool> {
-    Some(match word {
-        "certs" => certs::run,
-        "cluster" => cluster::run,
-        "throughput" => throughput::run,
-        "region" => region::run,
-        "chaos" => chaos::run,
-        "sla" => sla::run,
-        "up" => up::run,
-        "verify" => verify::run,
-        "down" => down::run,
-        "wan" => wan::run,
-        detached::WORD => detached::run,
-        kept::WORD => kept::run,
-        kept::BOUND => kept::become_bound,
-        _ => return None,
-    })
+    COMMANDS.iter().chain(&INTERNAL).find(|(name, _)| *name == word).map(|(_, tool)| *tool)
 }

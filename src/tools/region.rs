@@ -45,6 +45,7 @@ struct Arguments {
     /// The cluster that orrery up made there [default: the one in _output, if it runs and neither
     /// --endpoints nor --cert is given].
     #[arg(long, short = 'o', global = true, value_name = "DIR", alias = "output-directory")]
+    #[arg(visible_alias = "dir")]
     output: Option<PathBuf>,
 
     #[command(flatten)]
@@ -171,6 +172,7 @@ impl Arguments {
         let format = Format::parse(&self.write_out)?;
         output::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
         let connection = &self.connection;
+        connection.read_password()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
         let asked = match self.command {

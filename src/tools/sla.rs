@@ -28,7 +28,7 @@ use clap::Parser;
 use self::{probe::Act, prober::Plan, run::History, summary::Summary};
 use super::output::{DIRECTORY, Output};
 use base::{
-    tool::{Parsed, parse},
+    tool::{Format, Parsed, client::duration, parse},
     types::Level,
 };
 
@@ -45,6 +45,7 @@ const LEVELS_OF_ETCD: [Level; 2] = [Level::Strong, Level::Prefix];
 struct Arguments {
     /// The directory that `orrery up` made.
     #[arg(long, short = 'o', value_name = "DIR", default_value = DIRECTORY)]
+    #[arg(visible_alias = "dir")]
     output: PathBuf,
 
     /// How long to probe: 90s, 10m, 1h. Interrupted, it reports what it has so far.
@@ -80,12 +81,6 @@ struct Arguments {
     write_out: Format,
 }
 
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Format {
-    Table,
-    Json,
-}
-
 #[derive(Clone, Debug)]
 struct Levels(Vec<Level>);
 
@@ -95,22 +90,6 @@ fn levels(text: &str) -> Result<Levels, String> {
         "none" => Ok(Levels(Vec::new())),
         text => text.split(',').map(str::parse).collect::<Result<_, _>>().map(Levels),
     }
-}
-
-/// A number with its unit.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is not a duration such as 90s, 10m or 1h");
-    let unit = text.find(char::is_alphabetic).ok_or_else(wrong)?;
-    let (number, unit) = text.split_at(unit);
-    let seconds = match unit {
-        "ms" => 0.001,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return Err(wrong()),
-    };
-    let number: f64 = number.parse().map_err(|_| wrong())?;
-    Duration::try_from_secs_f64(number * seconds).map_err(|_| wrong())
 }
 
 /// `arguments` begin with the word `sla`.

@@ -3,19 +3,22 @@
 
 mod calibrate;
 mod change;
+mod file;
 mod show;
 
-use std::{ffi::OsString, path::Path, process::ExitCode, time::Duration};
+use std::{collections::BTreeSet, ffi::OsString, path::Path, process::ExitCode, time::Duration};
 
 use anyhow::anyhow;
 use clap::{Parser, Subcommand};
 use tonic::{Code, Status};
 
-pub(crate) use self::change::Change;
+pub(crate) use self::{change::Change, file::check_duplicates};
 use crate::output;
 use base::{
+    proto::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient},
     proto::throughput::{
-        BudgetsSet, ThroughputResponse, ThroughputShowRequest, throughput_client::ThroughputClient,
+        Budgets, BudgetsSet, ThroughputResponse, ThroughputShowRequest,
+        throughput_client::ThroughputClient,
     },
     tool::{
         Format, Output, Parsed,
@@ -99,6 +102,7 @@ async fn apply(
 ) -> Result<ThroughputResponse, Failure> {
     let channel = connection.dial_any().await?;
     let user = connection.as_user(channel.clone()).await?;
+    let mut auth = AuthClient::with_interceptor(channel.clone(), user.clone());
     let mut client =
         ThroughputClient::with_interceptor(channel, user).max_decoding_message_size(usize::MAX);
     for _ in 0..ATTEMPTS {
@@ -108,6 +112,15 @@ async fn apply(
         let after = change.map_or_else(|| Ok(before.clone()), |it| it.of(before.clone()))?;
         if after == before {
             return Ok(shown);
+        }
+        let named = |it: &Budgets| it.containers.iter().flat_map(|it| it.users.clone()).collect();
+        let [old, new]: [BTreeSet<String>; 2] = [&before, &after].map(named);
+        if new != old
+            && let Ok(list) = auth.user_list(AuthUserListRequest {}).await
+        {
+            for name in new.difference(&old).filter(|name| !list.get_ref().users.contains(name)) {
+                eprintln!("Warning: there is no user {name:.100} yet.");
+            }
         }
         match client.set(BudgetsSet { budgets: Some(after), version, counted: None }).await {
             Err(status) if status.code() == Code::Aborted => {}

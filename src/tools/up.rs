@@ -110,6 +110,7 @@ pub(super) struct Arguments {
         default_value = output::DIRECTORY,
         alias = "output-directory"
     )]
+    #[arg(visible_alias = "dir")]
     output: PathBuf,
 
     /// From aks-engine; a cluster is completed in any case, and data is never overwritten.

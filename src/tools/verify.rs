@@ -7,13 +7,13 @@ mod kubernetes;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 use anyhow::{Context, anyhow};
-use clap::{Parser, ValueEnum};
+use clap::Parser;
 use serde::Serialize;
 
 use self::checks::Connections;
 use super::output::{self, Output, State};
 use base::tool::{
-    Parsed, parse,
+    Format, Parsed, parse,
     table::{Column, table},
 };
 
@@ -32,17 +32,12 @@ struct Arguments {
         default_value = output::DIRECTORY,
         alias = "output-directory"
     )]
+    #[arg(visible_alias = "dir")]
     output: PathBuf,
 
     /// Output format.
     #[arg(long, short = 'w', value_enum, default_value_t = Format::Table)]
     write_out: Format,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
-    Table,
-    Json,
 }
 
 /// All that was found.

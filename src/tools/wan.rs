@@ -110,7 +110,7 @@ fn read(arguments: &Arguments) -> anyhow::Result<Topology> {
 
 /// A file that people write, in whatever encoding their editor has saved it.
 pub(crate) fn text(path: &Path) -> anyhow::Result<String> {
-    base::characters::decode(&std::fs::read(path)?).map_err(anyhow::Error::msg)
+    Ok(base::small_file::read_text(path)?)
 }
 
 async fn serve(topology: Topology) -> anyhow::Result<()> {

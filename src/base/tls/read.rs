@@ -223,7 +223,7 @@ fn malformed(number: usize) -> String {
 }
 
 fn bytes(flag: &'static str, path: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(path).map_err(|error: io::Error| Error::Read {
+    crate::small_file::read_pem(path).map_err(|error: io::Error| Error::Read {
         flag,
         path: PathBuf::from(path),
         error,

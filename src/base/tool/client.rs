@@ -1,6 +1,10 @@
 //! Reaching members as etcdctl does: its flags, its variables, its words.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::OnceLock,
+    time::Duration,
+};
 
 use clap::Args;
 use tokio::time::timeout;
@@ -13,10 +17,12 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::{
     proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
-    tls::Pair,
+    secrets::redact_url,
+    small_file,
+    tls::{Pair, accept_any_server},
     tool::{
         failure::{Exit, Failure, failed},
-        plain,
+        password, plain,
     },
 };
 
@@ -24,10 +30,10 @@ use crate::{
 const ENDPOINT: &str = "127.0.0.1:2379";
 
 /// Where members are, and how to authenticate to them.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct Connection {
     /// gRPC endpoints, with commas between them [default: 127.0.0.1:2379].
-    #[arg(long, global = true, env = "ETCDCTL_ENDPOINTS")]
+    #[arg(long, global = true, env = "ETCDCTL_ENDPOINTS", hide_env_values = true)]
     endpoints: Option<String>,
 
     /// Verify certificates of TLS-enabled secure servers using this CA bundle.
@@ -42,28 +48,36 @@ pub struct Connection {
     #[arg(long, global = true, env = "ETCDCTL_KEY", value_name = "FILE", default_value = "")]
     key: String,
 
-    /// The user to authenticate as.
+    /// Accept any server certificate. Whoever is on the network can then read the password.
     #[arg(
         long,
         global = true,
-        env = "ETCDCTL_USER",
-        default_value = "",
-        help = "username[:password] for authentication"
+        env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY",
+        hide_possible_values = true
     )]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(value_parser = boolean)]
+    insecure_skip_tls_verify: Option<bool>,
+
+    /// The user to authenticate as. A password that is not given is asked for.
+    #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
+    #[arg(value_name = "NAME[:PASSWORD]", default_value = "", hide_default_value = true)]
     user: String,
 
     /// Password for authentication (if this option is used, --user option shouldn't include
     /// password).
-    #[arg(
-        long,
-        global = true,
-        env = "ETCDCTL_PASSWORD",
-        hide_env_values = true,
-        default_value = ""
-    )]
-    password: String,
+    #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
 
-    /// Seconds to wait for a connection.
+    /// A file with the password, in place of --password.
+    #[arg(long, global = true, env = "ORRERY_PASSWORD_FILE", value_name = "FILE")]
+    password_file: Option<PathBuf>,
+
+    /// Name and password, once they have been read.
+    #[arg(skip)]
+    login: OnceLock<(String, String)>,
+
+    /// How long to wait for a connection.
     #[arg(
         long,
         global = true,
@@ -80,22 +94,16 @@ pub struct Connection {
 
 /// Reads `300ms`, `2s`, `1h30m` or `2d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let (invalid, mut rest, mut seconds) = (|| format!("invalid duration {text:?}"), text, 0.0);
-    loop {
-        let (number, tail) = rest.split_at(rest.find(char::is_alphabetic).ok_or_else(invalid)?);
-        rest = tail.trim_start_matches(char::is_alphabetic);
-        let unit = match &tail[..tail.len() - rest.len()] {
-            "ms" => 0.001,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            "d" => 86_400.0,
-            _ => return Err(invalid()),
-        };
-        seconds += unit * number.parse::<f64>().ok().filter(|it| *it >= 0.0).ok_or_else(invalid)?;
-        if rest.is_empty() {
-            return Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string());
-        }
+    crate::duration::parse(text)
+        .ok_or_else(|| format!("invalid duration {text:?}; expected one such as 90s, 1h30m or 2d"))
+}
+
+/// As Go reads it; an empty variable is false.
+fn boolean(text: &str) -> Result<bool, &'static str> {
+    match text.to_lowercase().as_str() {
+        "1" | "t" | "true" => Ok(true),
+        "" | "0" | "f" | "false" => Ok(false),
+        _ => Err("expected true or false"),
     }
 }
 
@@ -105,8 +113,10 @@ pub fn interrupted(error: impl std::fmt::Display) -> Failure {
 
 /// The error alone says only that it is a transport error.
 fn because(error: &tonic::transport::Error) -> String {
-    let cause = std::error::Error::source(error).map(ToString::to_string);
-    format!("{error}: {}", cause.unwrap_or_default())
+    let chain = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
+    let mut causes: Vec<String> = chain.map(ToString::to_string).collect();
+    causes.dedup();
+    causes.join(": ")
 }
 
 /// As clientv3 shows a status.
@@ -126,23 +136,12 @@ impl Connection {
 
     /// One that no flag or variable has a say in.
     pub fn plain() -> Connection {
-        let (cacert, cert, key, user, password) = Default::default();
-        let dial_timeout = Duration::from_secs(5);
-        Connection {
-            endpoints: None,
-            cacert,
-            cert,
-            key,
-            user,
-            password,
-            dial_timeout,
-            command_timeout: None,
-        }
+        Connection { dial_timeout: Duration::from_secs(5), ..Connection::default() }
     }
 
     pub fn endpoints(&self) -> Vec<&str> {
         let endpoints = self.endpoints.as_deref().unwrap_or(ENDPOINT);
-        endpoints.split(',').filter(|endpoint| !endpoint.is_empty()).collect()
+        endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).collect()
     }
 
     /// Whether endpoints or a client certificate are given.
@@ -163,11 +162,19 @@ impl Connection {
         &self,
         command: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
+        // The time that typing takes does not count.
+        self.read_password()?;
         match self.command_timeout {
             None => command.await,
             Some(limit) => match timeout(limit, command).await {
                 Ok(done) => done,
-                Err(_) => Err(interrupted("context deadline exceeded")),
+                Err(_) => {
+                    let endpoints: Vec<_> = self.endpoints().into_iter().map(redact_url).collect();
+                    Err(interrupted(format!(
+                        "context deadline exceeded ({})",
+                        endpoints.join(", ")
+                    )))
+                }
             },
         }
     }
@@ -175,34 +182,41 @@ impl Connection {
     /// A connection to the first endpoint that knows of a leader; if none does, to the first that
     /// answers.
     pub async fn dial_any(&self) -> Result<Channel, Failure> {
-        let mut best = Err(interrupted("no endpoints available"));
+        self.read_password()?;
+        let (mut leaderless, mut failures) = (None, Vec::new());
         for endpoint in self.endpoints() {
-            let dialled = match self.dial(endpoint).await {
+            match self.dial(endpoint).await {
                 Ok(channel) => match self.has_leader(&channel).await {
-                    Some(true) => return Ok(channel),
-                    Some(false) => Ok(channel),
-                    None => Err(interrupted(format!("{endpoint} does not answer"))),
+                    Ok(true) => return Ok(channel),
+                    Ok(false) => leaderless = leaderless.or(Some(channel)),
+                    Err(why) => failures.push(interrupted(redact_url(endpoint) + &why)),
                 },
-                Err(error) => Err(error),
-            };
-            if best.is_err() {
-                best = dialled;
+                Err(failure) => failures.push(failure),
             }
         }
-        best
+        failures.dedup();
+        let all = failures.into_iter().reduce(|earlier, last| {
+            Failure::new(last.exit, format!("{}; {}", earlier.message, last.message))
+        });
+        leaderless.ok_or_else(|| all.unwrap_or_else(|| interrupted("no endpoints available")))
     }
 
-    /// Whether a member would serve a client that asks for one with a leader; `None` when it does
-    /// not answer.
-    async fn has_leader(&self, channel: &Channel) -> Option<bool> {
+    /// Whether a member would serve a client that asks for one with a leader. The error is the end
+    /// of a sentence about its address.
+    async fn has_leader(&self, channel: &Channel) -> Result<bool, String> {
         let mut request = Request::new(HealthCheckRequest::default());
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut health = HealthClient::new(channel.clone());
-        let answer = timeout(self.dial_timeout, health.check(request)).await.ok()?;
-        Some(answer.is_ok())
+        let answer = timeout(self.dial_timeout, health.check(request)).await;
+        let Err(status) = answer.map_err(|_| " does not answer")? else { return Ok(true) };
+        // A status that the member has sent has no source.
+        let broken = std::error::Error::source(&status).and_then(|it| it.downcast_ref());
+        broken.map_or(Ok(false), |error| Err(format!(": {}", because(error))))
     }
 
     pub async fn dial(&self, endpoint: &str) -> Result<Channel, Failure> {
+        self.read_password()?;
+        let at = |why: String| interrupted(format!("{}: {why}", redact_url(endpoint)));
         let has_tls = [&self.cacert, &self.cert].iter().any(|file| !file.is_empty());
         let url = match endpoint.contains("://") {
             true => endpoint.to_owned(),
@@ -210,16 +224,25 @@ impl Connection {
             false => format!("http://{endpoint}"),
         };
         let is_secure = url.starts_with("https");
-        let endpoint = Endpoint::from_shared(url).map_err(interrupted)?;
+        let endpoint = Endpoint::from_shared(url).map_err(|error| at(because(&error)))?;
         let mut endpoint = endpoint.connect_timeout(self.dial_timeout);
         if is_secure {
             let refused = |error| interrupted(format!("{}: {}", self.tls_files(), because(&error)));
-            endpoint = endpoint.tls_config(self.tls()?).map_err(refused)?;
+            endpoint = match self.verifies_server() {
+                true => endpoint.tls_config(self.tls()?),
+                false => endpoint.tls_config_with_verifier(self.tls()?, accept_any_server()),
+            }
+            .map_err(refused)?;
         }
         // `connect_timeout` is for TCP alone: a hung process takes the connection and says nothing.
         let connected = timeout(self.dial_timeout, endpoint.connect()).await;
-        let silent = || interrupted(format!("{} does not answer", endpoint.uri()));
-        connected.map_err(|_| silent())?.map_err(|error| interrupted(because(&error)))
+        let silent =
+            || interrupted(format!("{} does not answer", redact_url(&endpoint.uri().to_string())));
+        connected.map_err(|_| silent())?.map_err(|error| at(because(&error)))
+    }
+
+    fn verifies_server(&self) -> bool {
+        self.insecure_skip_tls_verify != Some(true)
     }
 
     /// The flags that name TLS files, as they were given.
@@ -231,10 +254,11 @@ impl Connection {
 
     fn tls(&self) -> Result<ClientTlsConfig, Failure> {
         let read = |path: &str| {
-            fs::read(path).map_err(|error| failed(format!("open {path}: {}", plain(&error))))
+            small_file::read_pem(path)
+                .map_err(|error| failed(format!("open {path}: {}", plain(&error))))
         };
         let mut config = ClientTlsConfig::new();
-        if !self.cacert.is_empty() {
+        if !self.cacert.is_empty() && self.verifies_server() {
             config = config.ca_certificate(Certificate::from_pem(read(&self.cacert)?));
         }
         match (self.cert.as_str(), self.key.as_str()) {
@@ -246,20 +270,38 @@ impl Connection {
         Ok(config)
     }
 
-    /// Name and password, if there is a name.
-    pub fn login(&self) -> Option<(&str, &str)> {
-        let user = Some(self.user.as_str()).filter(|user| !user.is_empty())?;
-        Some(match user.split_once(':') {
-            Some((name, password)) if self.password.is_empty() => (name, password),
-            Some(_) | None => (user, self.password.as_str()),
-        })
+    /// Reads or asks for the password, once. Connecting does so, too.
+    ///
+    /// # Errors
+    /// As [`password::resolve`].
+    pub fn read_password(&self) -> Result<(), Failure> {
+        if self.login.get().is_none() {
+            let login = password::resolve(
+                &self.user,
+                self.password.as_deref(),
+                self.password_file.as_deref(),
+            )?;
+            self.login.get_or_init(|| login);
+        }
+        Ok(())
     }
 
-    /// The token that a user has after a login; `None` without a login.
+    /// Name and password, if there is a name. Only after [`Connection::read_password`].
+    pub fn login(&self) -> Option<(&str, &str)> {
+        let (name, password) = self.login.get().filter(|_| !self.user.is_empty())?;
+        Some((name, password))
+    }
+
+    /// The token that a user has after a login; `None` without a login or authentication.
     pub async fn token(&self, channel: Channel) -> Result<Option<MetadataValue<Ascii>>, Failure> {
         let Some((name, password)) = self.login() else { return Ok(None) };
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
-        let answer = AuthClient::new(channel).authenticate(request).await.map_err(of_status)?;
+        let answer = match AuthClient::new(channel).authenticate(request).await {
+            Err(status) if status.message().ends_with("authentication is not enabled") => {
+                return Ok(None);
+            }
+            answer => answer.map_err(of_status)?,
+        };
         let token = answer.into_inner().token.parse();
         token.map(Some).map_err(|_| interrupted("the token is not valid text"))
     }

@@ -23,14 +23,18 @@ pub fn table<const COLUMNS: usize>(
 ) -> String {
     let headings = columns.each_ref().map(|column| column.heading.to_owned());
     let lines: Vec<[String; COLUMNS]> = std::iter::once(headings).chain(rows).collect();
+    let widths: [usize; COLUMNS] = std::array::from_fn(|at| {
+        lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0)
+    });
     let mut text = String::new();
     for line in &lines {
         let mut padded = String::new();
         for (at, cell) in line.iter().enumerate() {
-            let width = lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
+            // `format!` panics on a width above 65,535.
+            let padding = " ".repeat(widths[at] - cell.chars().count());
             match columns[at].is_right {
-                true => padded.push_str(&format!("{cell:>width$}  ")),
-                false => padded.push_str(&format!("{cell:<width$}  ")),
+                true => padded.extend([&padding, cell, "  "]),
+                false => padded.extend([cell, &padding, "  "]),
             }
         }
         text.push_str(padded.trim_end());
@@ -42,6 +46,11 @@ pub fn table<const COLUMNS: usize>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cell_may_have_any_width() {
+        assert_eq!(table([Column::right("A")], [["x".repeat(70_000)]]).len(), 2 * 70_001);
+    }
 
     #[test]
     fn columns_are_as_wide_as_they_need_to_be() {

@@ -1,6 +1,6 @@
 //! Reaching an object store by its URL, with keys from variables or a file.
 
-use std::{collections::BTreeMap, fmt, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use object_store::{
     ClientOptions, ObjectStore, RetryConfig,
@@ -11,7 +11,8 @@ use object_store::{
     path::Path,
 };
 
-use super::Error;
+use super::{Error, credentials_file::CredentialsFile};
+use base::{secrets::redact_url, small_file};
 
 /// What the names of the clouds' variables begin with.
 const CLOUDS: [&str; 3] = ["aws_", "azure_", "google_"];
@@ -32,6 +33,9 @@ const GOOGLE_KEYS: &[&[&str]] = &[
     &["google_service_account"],
     &["google_service_account_key"],
 ];
+
+/// Ignored lines that are named. A file with more is the wrong file.
+const WARNINGS_MAX: usize = 20;
 
 /// For how long the library repeats a request by itself.
 const RETRYING: Duration = Duration::from_secs(2);
@@ -66,20 +70,6 @@ impl Variables {
             !value.is_empty() && CLOUDS.iter().any(|cloud| name.starts_with(cloud))
         };
         Variables(texts.filter(counts).collect())
-    }
-
-    /// Lines `NAME=VALUE`, as a shell, systemd and AWS' credentials file have them. Of that, only
-    /// the default profile counts.
-    fn parse(text: &str) -> Variables {
-        let mut counts = true;
-        let lines = text.lines().map(str::trim).filter(|line| {
-            counts = if line.starts_with('[') { *line == "[default]" } else { counts };
-            counts
-        });
-        Variables::of(lines.filter_map(|line| {
-            let (name, value) = line.trim_start_matches("export ").split_once('=')?;
-            Some((name.trim(), value.trim().trim_matches(['"', '\''])))
-        }))
     }
 
     /// Refuses values that can't be part of a URL or a header: the library panics on them. Errors
@@ -122,7 +112,8 @@ impl fmt::Debug for Variables {
 impl Access {
     /// The store, and where in it the backup is. Asks nobody yet.
     pub(super) fn store(&self) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
-        let wrong = |why: &dyn fmt::Display| Error::Setting(format!("{}: {why}", self.url));
+        let wrong =
+            |why: &dyn fmt::Display| Error::Setting(format!("{}: {why}", redact_url(&self.url)));
         let expected = "expected file:///DIRECTORY, s3://BUCKET, az://CONTAINER or gs://BUCKET";
         let (scheme, rest) = self.url.split_once("://").ok_or_else(|| wrong(&expected))?;
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -164,21 +155,31 @@ impl Access {
         let variables = self.variables(&[&[]]).unwrap_or_default();
         let named = GOOGLE_KEYS[..2].iter().filter_map(|set| variables.0.get(set[0]));
         let files = named.map(PathBuf::from).chain(self.credentials_file.clone());
-        files.map(|file| fs::read(file).unwrap_or_default()).collect()
+        files.map(|file| small_file::read(file).unwrap_or_default()).collect()
+    }
+
+    /// What is ignored in the credentials file, in sentences.
+    pub fn warnings(&self) -> Vec<String> {
+        let all = self.read_credentials().unwrap_or_default().warnings;
+        all.iter().take(WARNINGS_MAX).map(|why| self.about_credentials(why)).collect()
+    }
+
+    fn read_credentials(&self) -> Result<CredentialsFile, Error> {
+        let Some(path) = &self.credentials_file else { return Ok(CredentialsFile::default()) };
+        let text = small_file::read_text(path).map_err(|error| error.to_string());
+        let file = text.and_then(|text| CredentialsFile::parse(&text, is_setting));
+        file.map_err(|why| Error::Setting(self.about_credentials(&why)))
+    }
+
+    fn about_credentials(&self, what: &str) -> String {
+        let path = self.credentials_file.clone().unwrap_or_default();
+        format!("--backup-credentials-file {}: {what}", path.display())
     }
 
     /// Refused unless they have one of the sets of keys, or the metadata service may be asked.
     fn variables(&self, keys: &[&[&str]]) -> Result<Variables, Error> {
         let mut all = self.variables.clone();
-        if let Some(path) = &self.credentials_file {
-            let text = fs::read(path).and_then(|bytes| {
-                base::characters::decode(&bytes).map_err(|_| std::io::ErrorKind::InvalidData.into())
-            });
-            let text = text.map_err(|error| {
-                Error::Setting(format!("--backup-credentials-file {}: {error}", path.display()))
-            })?;
-            all.0.extend(Variables::parse(&text).0);
-        }
+        all.0.extend(Variables::of(self.read_credentials()?.variables).0);
         if self.metadata_service {
             return Ok(all);
         }
@@ -190,9 +191,19 @@ impl Access {
         Err(Error::Setting(format!(
             "{}: no credentials; set {}, as a variable or in --backup-credentials-file, or allow \
              --backup-metadata-service",
-            self.url,
+            redact_url(&self.url),
             keys[0].iter().map(|name| name.to_uppercase()).collect::<Vec<_>>().join(" and ")
         )))
+    }
+}
+
+/// Whether one of the clouds' libraries reads a variable.
+fn is_setting(name: &str) -> bool {
+    match name.split_once('_') {
+        Some(("aws", _)) => name.parse::<AmazonS3ConfigKey>().is_ok(),
+        Some(("azure", _)) => name.parse::<AzureConfigKey>().is_ok(),
+        Some(("google", _)) => name.parse::<GoogleConfigKey>().is_ok(),
+        Some(_) | None => false,
     }
 }
 
@@ -282,17 +293,5 @@ mod tests {
         }
         refuses("s3://my bucket", &keys, "invalid bucket name");
         assert_eq!(Variables::of([("AWS_REGION", " here\n")]).0["aws_region"], "here");
-    }
-
-    #[test]
-    fn a_file_of_credentials_is_read_as_people_write_it() {
-        let expected = Variables::of([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b=")]);
-        for text in [
-            "AWS_ACCESS_KEY_ID=a\r\nAWS_SECRET_ACCESS_KEY=b=\r\n",
-            "# AWS_REGION=x\nexport AWS_ACCESS_KEY_ID='a'\nexport AWS_SECRET_ACCESS_KEY=\"b=\"",
-            "[default]\naws_access_key_id = a\naws_secret_access_key = b=\n[o]\naws_access_key_id = c",
-        ] {
-            assert_eq!(Variables::parse(text).0, expected.0, "{text}");
-        }
     }
 }

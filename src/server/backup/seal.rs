@@ -4,7 +4,7 @@
 //! content under AES-256-GCM. HKDF-SHA256 makes a key for this object alone from the salt and the
 //! key file. The header and the object's name are authenticated, so none can stand in for another.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
@@ -35,7 +35,7 @@ impl Key {
     /// What an editor adds around the key is no part of it.
     pub(super) fn read(path: &Path) -> Result<Key, Error> {
         let wrong = |why| Error::Setting(format!("--backup-key-file {}: {why}", path.display()));
-        let file = fs::read(path).map_err(|error| wrong(error.to_string()))?;
+        let file = base::small_file::read(path).map_err(|error| wrong(error.to_string()))?;
         let secret = base::characters::secret(&file);
         if secret.len() < KEY_BYTES_MIN {
             return Err(wrong("too short; make one with `openssl rand -hex 32`".to_owned()));

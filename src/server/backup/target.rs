@@ -37,6 +37,8 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Target {
     client: Arc<Client>,
+    /// Without secrets.
+    url: Arc<str>,
     key: Option<Arc<Key>>,
     patience: Option<Arc<Patience>>,
 }
@@ -57,7 +59,12 @@ impl Target {
     pub fn open(access: &Access) -> Result<Target, Error> {
         let client = Arc::new(Client::new(access)?);
         let key = access.key_file.as_deref().map(Key::read).transpose()?.map(Arc::new);
-        Ok(Target { client, key, patience: None })
+        Ok(Target {
+            client,
+            url: base::secrets::redact_url(&access.url).into(),
+            key,
+            patience: None,
+        })
     }
 
     /// Makes each read wait up to `limit` for a store that is busy, or that has answered before.
@@ -69,7 +76,7 @@ impl Target {
     }
 
     pub fn url(&self) -> &str {
-        &self.client.access.url
+        &self.url
     }
 
     /// Returns once the object has been read back. After an error the name is not to be used again.

@@ -77,6 +77,7 @@ enum Upgrades {
 struct Backup {
     /// What members have as --backup-to.
     #[arg(long, value_name = "URL", env = "ETCD_BACKUP_TO", alias = "backup-to")]
+    #[arg(hide_env_values = true)]
     backup: Option<String>,
 
     /// The key that it is encrypted with.
@@ -203,6 +204,7 @@ impl Backup {
             metadata_service: self.backup_metadata_service,
             variables: Variables::of(tool::variables()),
         };
+        access.warnings().iter().for_each(|warning| eprintln!("Warning: {warning}."));
         let target = Target::open(&access).map_err(failed)?;
         Ok(target.waiting(self.backup_timeout, |error| eprintln!("Waiting for {error}")))
     }

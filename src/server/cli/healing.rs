@@ -32,6 +32,9 @@ const TOKEN_BYTES_MIN: usize = 16;
 
 /// What flags and the files that they name say of backups, joining and rebuilding.
 pub(super) fn options(config: &Config) -> anyhow::Result<care::Options> {
+    for warning in config.care.backup.iter().flat_map(|access| access.warnings()) {
+        warn!("{warning}");
+    }
     let backup = config.care.backup.as_ref().map(Target::open).transpose()?;
     let is_checked = match &config.peers.tls {
         tls::Source::Files(files) => matches!(files.trust, tls::Trust::File(_)),
@@ -83,7 +86,7 @@ fn clients_may_join(config: &Config) -> bool {
 fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {
     let Some(path) = &config.care.join_token_file else { return Ok(None) };
     let about = || format!("--join-token-file {}", path.display());
-    let token = base::characters::secret(&fs::read(path).with_context(about)?);
+    let token = base::characters::secret(&base::small_file::read(path).with_context(about)?);
     ensure!(
         token.len() >= TOKEN_BYTES_MIN,
         "{}: too short; make one with `openssl rand -hex 32`",

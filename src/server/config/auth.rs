@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{Error, Warning, raw::RawConfig};
-use crate::{node::credentials, settings::duration};
+use crate::node::credentials;
+use base::duration;
 
 /// How users authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]

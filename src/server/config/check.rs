@@ -14,10 +14,10 @@ use super::{
 use crate::{
     cluster::{Labels, Role},
     node::upkeep::auto_compaction::Retention,
-    settings::{Settings, duration},
+    settings::Settings,
     storage,
 };
-use base::{network::Proxies, tls};
+use base::{duration, network::Proxies, tls};
 
 /// Largest `--max-request-bytes`: what one gRPC message and one log record can hold.
 const REQUEST_BYTES_MAX: usize = 1 << 30;

@@ -110,7 +110,7 @@ const NO_KEYS: [&str; 3] = ["raft-read-timeout", "raft-write-timeout", "discover
 /// It cannot be read, is not YAML, or has a value of the wrong kind; in the words of etcd, which
 /// turns the YAML into JSON first.
 pub(crate) fn read(path: &str) -> Result<RawConfig, Error> {
-    let bytes = std::fs::read(path).map_err(|error| Error::ReadFile {
+    let bytes = base::small_file::read(path).map_err(|error| Error::ReadFile {
         did: doing(&error),
         path: path.into(),
         why: words(&error),
@@ -289,6 +289,11 @@ fn read_value(
         (Kind::Duration, Value::Number { json, .. }) if json.parse::<u64>().is_ok() => {
             format!("{json}ns")
         }
+        // etcd refuses these, but their meaning is clear.
+        (Kind::Duration, Value::Text(text)) if base::duration::parse(text).is_some() => {
+            text.to_owned()
+        }
+        (_, Value::Text(text)) if super::value::in_bytes(flag, text).is_some() => text.to_owned(),
         // Text that counts something: Helm writes a million as `1e+06`.
         (Kind::Text, Value::Number { json, written })
             if flag.name == "auto-compaction-retention" && written.parse::<u64>().is_err() =>

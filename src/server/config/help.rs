@@ -16,12 +16,12 @@ Usage:
 
   orrery --config-file FILE
     Start a member configured by a YAML file, which replaces all other flags and variables.
-    Durations in it are in nanoseconds.
+    A duration without a unit is in nanoseconds.
 
   orrery certs --out DIR --host NAME...
     Create an authority and certificates for members and clients.
 
-  orrery backup list | status | restore
+  orrery backup list | status | verify | restore
     See what --backup-to has made, and make a cluster of any moment in it.
 
   orrery history KEY | diff | undo
@@ -51,11 +51,14 @@ Usage:
   orrery chaos | sla
     Break a part of that cluster for a while; measure what its clients get.
 
-  orrery --version
+  orrery version | --version
     Show the version.
 
+  orrery help [COMMAND]
+    Show this list, or the help of a command.
+
   orrery -h | --help
-    Show this help.
+    Show the flags of a member, too.
 ";
 
 /// In the order of the help, each with its heading.

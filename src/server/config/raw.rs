@@ -108,6 +108,7 @@ impl RawConfig {
         value: String,
         means: &Means,
     ) -> Result<(), Error> {
+        let value = value::in_bytes(flag, &value).unwrap_or(value);
         // In a file, words from a list are checked where they are read, with etcd's messages for a
         // file.
         let judged_later = matches!(flag.kind, Kind::Choice(_) | Kind::Choices(_));

@@ -4,11 +4,11 @@ use super::{Features, url};
 use crate::{
     cluster::Role,
     settings::{
-        Kind, duration,
+        Flag, Kind,
         number::{SYNTAX, Wrong, bool, count, number},
     },
 };
-use base::region;
+use base::{duration, region, size};
 
 /// Whether a text is a value of this kind, and if not, why.
 pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
@@ -41,6 +41,12 @@ pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
             None => Err("expected voter, read or witness".to_owned()),
         },
     }
+}
+
+/// A size with a unit as a plain number, if the flag takes bytes.
+pub(crate) fn in_bytes(flag: &Flag, value: &str) -> Option<String> {
+    let has_unit = flag.name.ends_with("-bytes") && value.ends_with(char::is_alphabetic);
+    size::parse(value).ok().filter(|_| has_unit).map(|bytes| bytes.to_string())
 }
 
 /// Whether two texts mean the same value.

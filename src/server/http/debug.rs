@@ -12,7 +12,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::any,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 
 use crate::{
     http::{pages, process, text},
@@ -67,11 +67,10 @@ async fn variables(State(node): State<Node>) -> Response {
     ([(header::CONTENT_TYPE, content_type)], page).into_response()
 }
 
-/// The command line of the process, from the kernel.
-fn command_line() -> Vec<Value> {
+/// The command line of the process, from the kernel, without secrets: anybody may read it here.
+fn command_line() -> Vec<String> {
     let line = fs::read("/proc/self/cmdline").unwrap_or_default();
-    let words = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0);
-    words.map(|word| Value::from(String::from_utf8_lossy(word))).collect()
+    base::secrets::redact_arguments(String::from_utf8_lossy(&line).split_terminator('\0'))
 }
 
 const INDEX: &str = "/debug/pprof/
@@ -100,9 +99,7 @@ fn profiles() -> Router {
 }
 
 async fn cmdline() -> Response {
-    let line = fs::read("/proc/self/cmdline").unwrap_or_default();
-    let line = String::from_utf8_lossy(line.strip_suffix(b"\0").unwrap_or(&line)).into_owned();
-    text(StatusCode::OK, line)
+    text(StatusCode::OK, command_line().join("\0"))
 }
 
 /// The name and state of each thread, and where in the kernel it waits.

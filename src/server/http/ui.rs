@@ -5,10 +5,11 @@ mod findings;
 mod history;
 mod html;
 mod overview;
+mod tenants;
 
 use axum::{
     Router,
-    extract::{Query, Request, State},
+    extract::{Query, RawQuery, Request, State},
     http::{StatusCode, header},
     middleware::{self, Next},
     response::{Html, IntoResponse, Redirect, Response},
@@ -63,13 +64,18 @@ async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Res
 }
 
 async fn overview(State(node): State<Node>) -> Response {
-    let found = tokio::try_join!(node.regions.show(), node.care.overview());
-    answer(found.map(|(regions, care)| {
+    let found = tokio::try_join!(
+        node.regions.show(),
+        node.care.overview(),
+        node.throughput.show(Freshness::Any)
+    );
+    answer(found.map(|(regions, care, throughput)| {
         overview::page(&overview::Found {
             status: node.status.now(),
             identity: node.identity,
             regions,
             care,
+            throughput,
         })
     }))
 }
@@ -77,12 +83,18 @@ async fn overview(State(node): State<Node>) -> Response {
 #[derive(Deserialize)]
 struct Asked {
     #[serde(default)]
-    key: String,
-    #[serde(default)]
     before: i64,
 }
 
-async fn history(State(node): State<Node>, Query(Asked { key, before }): Query<Asked>) -> Response {
+async fn history(
+    State(node): State<Node>,
+    Query(Asked { before }): Query<Asked>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    // A key need not be UTF-8, which `Query` would make of it.
+    let query = query.unwrap_or_default().replace('+', " ");
+    let key = query.split('&').find_map(|pair| pair.strip_prefix("key=")).unwrap_or_default();
+    let key: Vec<u8> = percent_encoding::percent_decode_str(key).collect();
     if key.is_empty() {
         return answer(Ok(history::page(&key, None)));
     }

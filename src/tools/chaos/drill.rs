@@ -10,7 +10,8 @@ use super::{
     fault::{Kind, LEADER, Target},
     inflict::{Ended, Surgeon, say},
 };
-use crate::{sla::duration, up::plan::Plan};
+use crate::up::plan::Plan;
+use base::tool::client::duration;
 
 /// How much longer packets of a slow region take, each way.
 const SLOWER: Duration = Duration::from_millis(200);

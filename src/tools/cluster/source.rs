@@ -1,9 +1,6 @@
 //! The flags that say how a cluster is reached. Files are read here, and what they hold is sent.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
@@ -35,9 +32,12 @@ pub(super) struct Flags {
     /// The user there, if authentication is enabled and the certificate names none.
     #[arg(long, value_name = "NAME[:PASSWORD]", default_value = "", hide_default_value = true)]
     source_user: String,
-    /// Its password.
+    /// Its password. One that is not given is asked for.
     #[arg(long, value_name = "PASSWORD", env = "ORRERY_SOURCE_PASSWORD", hide_env_values = true)]
     source_password: Option<String>,
+    /// A file with that password.
+    #[arg(long, value_name = "FILE")]
+    source_password_file: Option<PathBuf>,
     /// The proxy for endpoints of https.
     #[arg(long, value_name = "URL")]
     proxy_https: Option<String>,
@@ -59,10 +59,11 @@ impl Flags {
         let shown = self.source_cert.clone().zip(self.source_key.clone());
         check("source-cacert", self.source_cacert.as_deref(), shown)?;
         check("proxy-cert", self.proxy_cert.as_deref(), None)?;
-        let (user, password) = match (&self.source_password, self.source_user.split_once(':')) {
-            (None, Some(both)) => both,
-            (password, _) => (self.source_user.as_str(), password.as_deref().unwrap_or_default()),
-        };
+        let (user, password) = base::tool::password::resolve(
+            &self.source_user,
+            self.source_password.as_deref(),
+            self.source_password_file.as_deref(),
+        )?;
         let has_tls = self.source_cacert.is_some() || self.source_cert.is_some();
         let endpoints = self.source_endpoints.iter().map(|endpoint| endpoint.trim());
         Ok(Source {
@@ -70,8 +71,8 @@ impl Flags {
             authorities: content(self.source_cacert.as_deref())?,
             certificate: content(self.source_cert.as_deref())?,
             key: content(self.source_key.as_deref())?,
-            user: user.to_owned(),
-            password: password.to_owned(),
+            user,
+            password,
             proxy_https: self.proxy_https.clone().unwrap_or_default(),
             proxy_http: self.proxy_http.clone().unwrap_or_default(),
             proxy_skip_range: self.proxy_skip_range.clone().unwrap_or_default(),
@@ -101,7 +102,7 @@ fn check(
 fn content(path: Option<&Path>) -> Result<Bytes, Failure> {
     let Some(path) = path else { return Ok(Bytes::new()) };
     let unreadable = |error| failed(format!("open {}: {}", path.display(), plain(&error)));
-    fs::read(path).map(Bytes::from).map_err(unreadable)
+    base::small_file::read_pem(path).map(Bytes::from).map_err(unreadable)
 }
 
 /// An endpoint may lack its scheme, as for etcdctl.

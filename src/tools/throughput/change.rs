@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use serde_json::Value;
 
+use super::file;
 use base::{
-    characters,
     proto::throughput::{Budgets, Container, Database, Limit},
+    size,
     throughput::{DEFAULT_CONTAINER, DEFAULT_DATABASE},
     tool::failure::{Failure, failed},
 };
@@ -54,19 +55,21 @@ pub(crate) struct Flags {
     /// Keys that may have that prefix.
     #[arg(long, groups = ["change", "bound"], value_name = "COUNT", requires = "limit")]
     max_keys: Option<u64>,
-    /// Bytes of those keys and their values, without history.
-    #[arg(long, groups = ["change", "bound"], value_name = "BYTES", requires = "limit")]
+    /// Bytes of those keys and their values, without history: 1000, 500MB, 2GiB.
+    #[arg(long, groups = ["change", "bound"], value_name = "SIZE", requires = "limit")]
+    #[arg(value_parser = size::parse)]
     max_bytes: Option<u64>,
     /// Let all requests pass, and count those that would have waited.
-    #[arg(long, group = "change", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, group = "change", num_args = 0..=1, default_missing_value = "true")]
     observe: Option<bool>,
     /// Users and common names that never wait [default: root, kube-etcd-healthcheck-client].
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     admins: Option<Vec<String>>,
-    /// Up to this rate heartbeats and elections never wait [default: 200000].
+    /// Up to this rate a tenant's heartbeats and elections never wait [default: 200000 for the
+    /// renewals of nodes; for others a quarter of its budget, and 500 at least].
     #[arg(long, group = "change", value_name = "RATE")]
     heartbeats: Option<u32>,
-    /// First replace everything by this file: JSON, as `budgets` in `show --output json`.
+    /// First replace everything by this file: JSON, as `show -w json` has it; - for standard input.
     #[arg(long, short = 'f', group = "change")]
     file: Option<PathBuf>,
 }
@@ -80,15 +83,7 @@ pub(crate) struct Change {
 
 impl Flags {
     pub(super) fn read(self) -> Result<Change, Failure> {
-        let read = |path: &PathBuf| {
-            let text = std::fs::read(path).map_err(|error| error.to_string());
-            let text = text.and_then(|bytes| characters::decode(&bytes).map_err(str::to_owned));
-            let json =
-                text.and_then(|text| serde_json::from_str(&text).map_err(|it| it.to_string()));
-            let budgets = json.and_then(|json: Value| parse(json.get("budgets").unwrap_or(&json)));
-            budgets.map_err(|why| failed(format!("{}: {why}", path.display())))
-        };
-        Ok(Change { replaced: self.file.as_ref().map(read).transpose()?, flags: self })
+        Ok(Change { replaced: self.file.as_deref().map(file::read).transpose()?, flags: self })
     }
 
     fn change_container(&self, budgets: &mut Budgets) -> Result<(), Failure> {
@@ -132,7 +127,7 @@ impl Change {
                 replaced: None,
                 flags: Flags { throughput: Some(rate), ..Flags::default() },
             },
-            None => Change { replaced: Some(parse(json)?), flags: Flags::default() },
+            None => Change { replaced: Some(file::of_json(json)?), flags: Flags::default() },
         };
         change.of(Budgets::default()).map_err(|failure| failure.message)?;
         Ok(change)
@@ -162,13 +157,11 @@ impl Change {
         budgets.containers.retain(|it| {
             *it != Container { name: DEFAULT_CONTAINER.to_owned(), ..Default::default() }
         });
-        budgets.check().map_err(failed)?;
+        let source =
+            flags.file.as_ref().map(|it| format!("{}: ", it.display())).unwrap_or_default();
+        budgets.check().map_err(|invalid| failed(format!("{source}{invalid}")))?;
         Ok(budgets)
     }
-}
-
-fn parse(json: &Value) -> Result<Budgets, String> {
-    serde_json::from_value(json.clone()).map_err(|error| error.to_string())
 }
 
 /// The one at a position, or else a new one.
@@ -182,7 +175,8 @@ fn entry<T>(list: &mut Vec<T>, at: Option<usize>, new: T) -> &mut T {
 
 fn replace(list: &mut Vec<String>, given: &Option<Vec<String>>) {
     if let Some(given) = given {
-        *list = given.iter().filter(|name| !name.is_empty()).cloned().collect();
+        *list =
+            given.iter().map(|name| name.trim().to_owned()).filter(|it| !it.is_empty()).collect();
     }
 }
 

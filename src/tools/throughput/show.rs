@@ -13,6 +13,9 @@ use base::{
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
+/// Users, certificates and prefixes of one tenant in the table; JSON has all.
+const NAMES_SHOWN: usize = 10;
+
 /// Bars for an hour, and the minutes of each.
 const BAR_COUNT: usize = 20;
 const BAR_MINUTES: usize = 3;
@@ -113,7 +116,10 @@ fn whose(container: &Container) -> String {
         .flat_map(|(kind, names)| names.iter().map(move |it| format!("{kind}{it}")));
     let all: Vec<String> =
         named.chain(container.is_default().then(|| "all others".to_owned())).collect();
-    all.join(", ")
+    match all.split_at_checked(NAMES_SHOWN) {
+        Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
+        Some(_) | None => all.join(", "),
+    }
 }
 
 fn budget(container: &Container) -> String {

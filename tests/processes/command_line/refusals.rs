@@ -10,7 +10,7 @@ use super::{ANYWHERE, orrery, run};
 #[track_caller]
 pub(crate) fn refuses(arguments: &[&str], message: &str) {
     let output = leaves_nothing(arguments, 1);
-    assert_eq!(String::from_utf8_lossy(&output.stderr), format!("orrery: {message}\n"));
+    assert_eq!(String::from_utf8_lossy(&output.stderr), format!("Error: {message}\n"));
 }
 
 /// What Go's flag package refuses ends with the usage and exit status 2, as in etcd.
@@ -71,7 +71,12 @@ fn a_wrong_command_line_is_refused_as_etcd_refuses_it_and_leaves_nothing() {
         &["--listen-peer-urls", "127.0.0.1:2380"],
         r#"invalid value "127.0.0.1:2380" for flag -listen-peer-urls: parse "127.0.0.1:2380": first path segment in URL cannot contain colon"#,
     );
-    refuses_the_value(&["serve"], r#""serve" is not a valid flag"#);
+    refuses_the_value(&["--name=a", "serve"], r#""serve" is not a valid flag"#);
+    refuses(&["bakup"], r#""bakup" is not a valid flag or command; did you mean "backup"?"#);
+    refuses(
+        &["help", "x"],
+        r#""x" is not a valid flag or command; `orrery help` lists the commands"#,
+    );
     refuses_the_value(&["--config-file", "x.yml"], "open x.yml: no such file or directory");
     fails_to_start(
         &["--name", "a", "--initial-cluster", "b=http://localhost:2380"],

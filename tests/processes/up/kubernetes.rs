@@ -55,7 +55,7 @@ fn programs_that_are_missing_are_named_before_anything_starts() {
     let named = folder.path().to_str().unwrap();
     let output = orrery(dir.path(), &["up", "--kubernetes", "--kubernetes-programs", named]);
     let expected =
-        format!("orrery: up: --kubernetes-programs {named}: there is no kube-scheduler, kwok\n");
+        format!("Error: up: --kubernetes-programs {named}: there is no kube-scheduler, kwok\n");
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(1), expected));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

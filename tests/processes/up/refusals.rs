@@ -15,7 +15,7 @@ fn refuses(dir: &Path, arguments: &[&str], words: &str) {
     assert_eq!(output.status.code(), Some(1), "{arguments:?}: {said}");
     let lines: Vec<&str> = said.lines().filter(|line| !line.starts_with("WARN[")).collect();
     let [line] = lines.as_slice() else { panic!("{arguments:?}: {said}") };
-    assert!(line.starts_with("orrery: ") && line.contains(words), "{arguments:?}: {line}");
+    assert!(line.starts_with("Error: ") && line.contains(words), "{arguments:?}: {line}");
     assert!(output.stdout.is_empty(), "{arguments:?}");
     assert_eq!(std::fs::read_dir(dir).unwrap().count(), before, "{arguments:?} wrote something");
 }

@@ -60,7 +60,7 @@ fn containers_need_an_engine() {
     let dir = tempfile::TempDir::new().unwrap();
     let output =
         command(dir.path(), &["up", "--compose"]).env("PATH", "/nowhere").output().unwrap();
-    let said = "orrery: up: --compose needs an engine: there is no docker\n";
+    let said = "Error: up: --compose needs an engine: there is no docker\n";
     assert_eq!((output.status.code(), text(&output.stderr).as_str()), (Some(1), said));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

@@ -152,7 +152,7 @@ fn words(mark: Option<Mark>) -> String {
     mark.map_or("none yet".to_owned(), |mark| mark.to_string())
 }
 
-fn as_json(mark: Option<Mark>) -> Value {
+pub(super) fn as_json(mark: Option<Mark>) -> Value {
     mark.map_or(
         Value::Null,
         |mark| json!({ "revision": mark.revision, "time": time(mark.unix_ms) }),

@@ -1,6 +1,7 @@
 //! `orrery diff`: the keys of a prefix or a namespace that differ between two moments.
 
 use clap::Args;
+use serde_json::json;
 
 use super::{
     Backup, Fallback, Moment,
@@ -12,11 +13,14 @@ use super::{
 use base::{
     objects,
     proto::mvccpb::KeyValue,
-    tool::{client::Connection, failure::Failure},
+    tool::{Output, client::Connection, failure::Failure, print, report::Report},
 };
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
     /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m.
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     from: Moment,
@@ -48,25 +52,30 @@ impl Arguments {
         let past = Past::of(&cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
         let (then, later) = (past.state(Some(self.from)).await?, past.state(self.to).await?);
         let (mut changes, mut count) = (self.scope.changes([&then, &later]).await?, 0_u64);
+        let mut report = Report::new(self.output.format);
+        print(&report.list("changes"));
         while let Some(Changed { key, then, later }) = changes.next().await? {
             let what = match (&then, &later) {
                 (None, _) => "created",
                 (_, None) => "deleted",
                 _ => "changed",
             };
-            let mut text = format!("{what}  {}\n", objects::key(&key));
-            if !self.keys_only {
-                text += &difference(then.as_ref(), later.as_ref());
-            }
-            changes.progress.print(&text);
+            let lines = (!self.keys_only).then(|| difference(then.as_ref(), later.as_ref()));
+            let key = objects::key(&key);
+            let text = format!("{what}  {key}\n{}", indented(lines.as_deref().unwrap_or_default()));
+            let json = || json!({ "key": key, "change": what, "difference": lines });
+            changes.progress.print(&report.item(text, json));
             count += 1;
         }
-        Ok(format!("Keys that differ between {then} and {later}: {count}.\n"))
+        let text = format!("Keys that differ between {then} and {later}: {count}.\n");
+        let json = json!({ "from": then.revision(), "to": later.revision(), "count": count });
+        changes.progress.print(&report.fields(text, &json));
+        Ok(String::new())
     }
 }
 
-/// The fields that differ, as indented lines.
-pub(super) fn difference(then: Option<&KeyValue>, later: Option<&KeyValue>) -> String {
+/// The fields that differ, one in each line.
+pub(super) fn difference(then: Option<&KeyValue>, later: Option<&KeyValue>) -> Vec<String> {
     let fields = |kv: Option<&KeyValue>| {
         kv.map(|kv| objects::fields(&kv.key, &kv.value)).unwrap_or_default()
     };
@@ -78,5 +87,9 @@ pub(super) fn difference(then: Option<&KeyValue>, later: Option<&KeyValue>) -> S
         let name = |id: i64| if id == 0 { "none".to_owned() } else { format!("{id:016x}") };
         lines.push(format!("(lease: {}, then {})", name(then.lease), name(later.lease)));
     }
+    lines
+}
+
+pub(super) fn indented(lines: &[String]) -> String {
     lines.iter().map(|line| format!("    {line}\n")).collect()
 }

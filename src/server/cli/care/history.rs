@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use clap::Args;
+use serde_json::json;
 use tonic::Code;
 
 use super::{
     Backup, Fallback, Moment,
-    diff::difference,
+    diff::{difference, indented},
     moment,
     past::{Cluster, Past, Restored, State},
 };
@@ -21,15 +22,22 @@ use base::{
     proto::{
         care::{HistoryRequest, KeyVersion},
         etcdserverpb::RangeRequest,
+        mark::time,
     },
     tool::{
+        Output,
         client::{Connection, of_status},
         failure::{Failure, failed},
+        print,
+        report::Report,
     },
 };
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
     // `--key` is that of the client's certificate.
     #[arg(id = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key: String,
@@ -58,9 +66,7 @@ impl Arguments {
             (Cluster::reach(&self.connection).await?, Bytes::from(self.key.clone()));
         let (mut versions, floor) = here(&cluster, &key).await?;
         let mut text = String::new();
-        if let Some(since) = self.since {
-            let past = Past::of(&cluster, &self.key, &self.backup, self.fallback).await?;
-            let then = past.state(Some(since)).await?;
+        if let Some(then) = self.start(&cluster, floor).await? {
             let current = then
                 .range(RangeRequest { key: key.clone(), ..Default::default() })
                 .await?
@@ -81,19 +87,49 @@ impl Arguments {
                 "What was replaced or deleted before revision {floor} is compacted; --since reads it from a backup.\n"
             );
         }
+        let (key, mut report) = (objects::key(&key), Report::new(self.output.format));
         if versions.is_empty() {
-            return Ok(text + &format!("{} has no versions.\n", objects::key(&key)));
+            text += &format!("{key} has no versions.\n");
         }
+        print(&report.fields(text, &json!({ "key": key, "compactRevision": floor })));
+        print(&report.list("versions"));
         let mut before = None;
-        for version in versions.values() {
+        for (revision, version) in &versions {
             let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
-            text += &format!("{version}\n");
-            if kv.is_some() {
-                text += &difference(before, kv);
-            }
+            let lines = kv.map(|_| difference(before, kv)).unwrap_or_default();
+            let json = || {
+                json!({
+                    "revision": revision,
+                    "time": (version.unix_ms > 0).then(|| time(version.unix_ms)),
+                    "version": kv.map_or(0, |kv| kv.version),
+                    "deleted": kv.is_none(),
+                    "difference": lines,
+                })
+            };
+            print(&report.item(format!("{version}\n{}", indented(&lines)), json));
             before = kv;
         }
-        Ok(text)
+        Ok(String::new())
+    }
+
+    /// The state that `--since` names; `None` for all versions that the cluster has.
+    async fn start<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        floor: i64,
+    ) -> Result<Option<State<'a>>, Failure> {
+        let Some(since) = self.since else { return Ok(None) };
+        let past = Past::of(cluster, &self.key, &self.backup, self.fallback).await?;
+        match past.state(Some(since)).await {
+            // Nothing is compacted, so no version since then can be missing.
+            Err(_) if floor == 0 && past.is_before_memory(since).await => {
+                eprintln!(
+                    "Warning: the cluster remembers no time that early; all versions follow."
+                );
+                Ok(None)
+            }
+            state => state.map(Some),
+        }
     }
 }
 

@@ -149,6 +149,13 @@ impl<'a> Past<'a> {
         Ok(state)
     }
 
+    /// Whether a moment is a time before all that the members remember.
+    pub(super) async fn is_before_memory(&self, moment: Moment) -> bool {
+        let Moment::Time(unix_ms, ago_ms) = moment else { return false };
+        let coverage = self.cluster.care().resolve(ResolveRequest { unix_ms, ago_ms }).await;
+        coverage.is_ok_and(|it| it.get_ref().states.is_empty() && it.get_ref().before.is_none())
+    }
+
     async fn at_time(&self, asked: ResolveRequest) -> Result<State<'a>, Failure> {
         const RECORD: &str = "the members' memory";
         let coverage = match self.cluster.care().resolve(asked).await {

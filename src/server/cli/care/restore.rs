@@ -7,8 +7,9 @@ use std::{
 
 use clap::Args;
 use indicatif::HumanBytes;
+use serde_json::json;
 
-use super::{Backup, Fallback, Moment, moment, scratch::Scratch};
+use super::{Backup, Fallback, Moment, backup::as_json, moment, scratch::Scratch};
 use crate::{
     backup::{Goal, History, Plan, Restoration},
     cli::{new_member::NewMember, progress::Progress},
@@ -22,8 +23,10 @@ use base::{
     data_dir::Restoring,
     proto::{connect::Stage, mark::time},
     tool::{
+        Output,
         failure::{Failure, failed},
         print,
+        report::Report,
     },
     types::{ClusterId, Identity, MemberId, Revision},
 };
@@ -35,6 +38,9 @@ schedulers and kubelets, which may remember what has not happened now.\n";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
     /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago [default: the newest
     /// state].
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
@@ -78,23 +84,35 @@ impl Arguments {
                 "the newest state is missing: {missing}; --allow-earlier takes {end}"
             )));
         }
+        let report = &mut Report::new(self.output.format);
         if self.dry_run {
             let scratch = Scratch::new(None)?;
-            self.fill(&plan, restored, &scratch.storage()?).await?;
+            self.fill(&plan, restored, &scratch.storage()?, report).await?;
             return Ok(String::new());
         }
         if let Some(file) = &self.snapshot {
-            let revision = self.write_snapshot(&plan, restored, file).await?;
-            return Ok(format!("Saved {} at revision {revision}.\n", file.display()));
+            let revision = self.write_snapshot(&plan, restored, file, report).await?;
+            let text = format!("Saved {} at revision {revision}.\n", file.display());
+            let json = json!({ "snapshot": file.to_string_lossy(), "revision": revision.get() });
+            print(&report.fields(text, &json));
+            return Ok(String::new());
         }
         let (dir, token) = (self.member.data_dir(), &self.member.initial_cluster_token);
         let mut restoring = Restoring::begin(&dir, token, identity).map_err(failed)?;
         let storage = Storage::open(Place::Directory(&restoring.state())).map_err(failed)?;
-        let (cluster, revision) = self.fill(&plan, restored, &storage).await?;
+        let (cluster, revision) = self.fill(&plan, restored, &storage, report).await?;
         drop(storage);
         restoring.bind(Identity { cluster, ..identity }).map_err(failed)?;
         restoring.finish().map_err(failed)?;
-        Ok(format!("Made {} for cluster {cluster}, at revision {revision}.\n", dir.display()))
+        let text =
+            format!("Made {} for cluster {cluster}, at revision {revision}.\n", dir.display());
+        let json = json!({
+            "dataDir": dir.to_string_lossy(),
+            "cluster": cluster.to_string(),
+            "revision": revision.get(),
+        });
+        print(&report.fields(text, &json));
+        Ok(String::new())
     }
 
     /// An id that depends on the state, however that was named. Members that were restored to
@@ -145,9 +163,16 @@ impl Arguments {
         plan: &Plan,
         restored: Restored,
         storage: &Storage,
+        report: &mut Report,
     ) -> Result<(ClusterId, Revision), Failure> {
         let made = restore(plan, storage).await?;
-        print(&self.found(plan, &made, restored.members.len()));
+        let json = json!({
+            "found": as_json(Some(made.reached)),
+            "sourceCluster": plan.line().cluster.to_string(),
+            "missing": made.missing,
+            "dryRun": self.dry_run,
+        });
+        print(&report.fields(self.found(plan, &made, restored.members.len()), &json));
         let cluster = self.cluster_id(&restored, plan, made.reached.index);
         let (storage, bump) =
             (storage.clone(), (self.bump_revision > 0).then_some(Bump(self.bump_revision)));
@@ -162,6 +187,7 @@ impl Arguments {
         plan: &Plan,
         restored: Restored,
         file: &Path,
+        report: &mut Report,
     ) -> Result<Revision, Failure> {
         let unwritten = |error: io::Error| failed(format!("{}: {error}", file.display()));
         if file.exists() {
@@ -170,7 +196,7 @@ impl Arguments {
         let beside = std::path::absolute(file).map_err(unwritten)?.with_file_name("");
         let scratch = Scratch::new(Some(&beside))?;
         let storage = scratch.storage()?;
-        let (_, revision) = self.fill(plan, restored, &storage).await?;
+        let (_, revision) = self.fill(plan, restored, &storage, report).await?;
         let part = tempfile::NamedTempFile::new_in(scratch.path()).map_err(unwritten)?;
         let save = move || {
             exchange::save_for_any(&storage.snapshot(), part.as_file(), part.as_file())

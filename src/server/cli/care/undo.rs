@@ -7,6 +7,7 @@ mod writes;
 use std::collections::BTreeMap;
 
 use clap::Args;
+use serde_json::json;
 use tokio::sync::oneshot;
 
 use self::plan::Plan;
@@ -22,9 +23,11 @@ use base::{
         mvccpb::KeyValue,
     },
     tool::{
+        Output,
         client::{Connection, of_status},
         confirm,
         failure::{Failure, failed},
+        report::Report,
     },
 };
 
@@ -33,6 +36,9 @@ const LEASES_KNOWN_MAX: usize = 100_000;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
     /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m.
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     to: Moment,
@@ -65,7 +71,8 @@ pub(super) struct Arguments {
 impl Arguments {
     pub(super) async fn run(self) -> Result<String, Failure> {
         let cluster = Cluster::reach(&self.connection).await?;
-        let plan = self.plan(&cluster).await?;
+        let mut report = Report::new(self.output.format);
+        let plan = self.plan(&cluster, &mut report).await?;
         if self.dry_run || plan.len() == 0 {
             return Ok(String::new());
         }
@@ -77,16 +84,17 @@ impl Arguments {
                 return Err(failed("nothing was changed"));
             }
         }
-        writes::carry_out(&cluster, plan).await.map(|()| String::new())
+        writes::carry_out(&cluster, plan, report).await.map(|()| String::new())
     }
 
     /// Prints what is to be done. What was restored for it is gone on return.
-    async fn plan(&self, cluster: &Cluster) -> Result<Plan, Failure> {
+    async fn plan(&self, cluster: &Cluster, report: &mut Report) -> Result<Plan, Failure> {
         let past = Past::of(cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
         let (then, now) = (past.state(Some(self.to)).await?, past.state(None).await?);
         let (mut plan, mut leases, registry) =
             (Plan::new(), BTreeMap::new(), self.scope.registry());
         let mut changes = self.scope.changes([&then, &now]).await?;
+        changes.progress.print(&report.list("plan"));
         while let Some(changed) = changes.next().await? {
             let (verb, note) = match (&changed.then, &changed.later) {
                 (None, _) if self.delete_new => ("delete", None),
@@ -99,13 +107,17 @@ impl Arguments {
                     ("revert", warning(old, later.as_ref(), &now, &registry).await?)
                 }
             };
-            let note = note.map(|note| format!("  ({note})")).unwrap_or_default();
-            changes.progress.print(&format!("{verb:6}  {}{note}\n", objects::key(&changed.key)));
+            let key = objects::key(&changed.key);
+            let remark = note.as_ref().map(|note| format!("  ({note})")).unwrap_or_default();
+            let json = || json!({ "key": key, "action": verb, "note": note });
+            changes.progress.print(&report.item(format!("{verb:6}  {key}{remark}\n"), json));
             if verb != "leave" {
                 plan.add(changed).map_err(|error| failed(format!("a temporary file: {error}")))?;
             }
         }
-        changes.progress.print(&format!("Keys to be as they were at {then}: {}.\n", plan.len()));
+        let text = format!("Keys to be as they were at {then}: {}.\n", plan.len());
+        let json = json!({ "to": then.revision(), "planned": plan.len(), "dryRun": self.dry_run });
+        changes.progress.print(&report.fields(text, &json));
         Ok(plan)
     }
 }

@@ -1,10 +1,11 @@
 //! `orrery upgrade check`, run with the program that members are to be upgraded to.
 
 use clap::Args;
+use serde_json::json;
 use tonic::Code;
 
 use super::past::Cluster;
-use crate::{config, raft::CAUGHT_UP_WITHIN, storage};
+use crate::{cli::version, config, raft::CAUGHT_UP_WITHIN, storage};
 use base::{
     proto::{
         care::MemberCare,
@@ -14,9 +15,11 @@ use base::{
         },
     },
     tool::{
+        Output,
         client::{Connection, of_status},
         failure::{Failure, failed},
         print,
+        report::Report,
         table::{Column, table},
     },
     types::Format,
@@ -24,6 +27,9 @@ use base::{
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
     #[command(flatten)]
     connection: Connection,
 }
@@ -49,7 +55,8 @@ impl Arguments {
         let told = cluster.status(Default::default()).await?.unwrap_or_default();
         let found = Found { shown: shown.into_inner(), told, alarms: cluster.was.errors };
         let hindrances = found.hindrances();
-        print(&found.report(&hindrances));
+        let mut report = Report::new(self.output.format);
+        print(&report.fields(found.report(&hindrances), &found.json(&hindrances)));
         match hindrances.len() {
             0 => Ok(String::new()),
             _ => Err(failed("the cluster is not ready for an upgrade")),
@@ -154,8 +161,35 @@ impl Found {
                 "  It ends when something needs a format of commands beyond {known}: `orrery cluster connect`,\n  \
                  or `orrery throughput set`. Backups, --join and the page need none.\n"
             );
+            if known == Format::BUDGETS {
+                text +=
+                    "  With storage limits set, it ends as soon as all members run this program.\n";
+            }
         }
         text
+    }
+
+    /// Members are in the order in which to restart them.
+    fn json(&self, hindrances: &[String]) -> serde_json::Value {
+        let member = |member: &RegionMember| {
+            let told = self.told(member);
+            json!({
+                "name": member.shown_name(),
+                "role": member.standing(self.shown.leader),
+                "version": told.map(|it| &it.release),
+                "commandFormat": told.map(|it| it.format),
+                "commandFormatInUse": told.map(|it| it.noted_format),
+                "storeFormat": told.map(|it| it.store_format),
+            })
+        };
+        json!({
+            "ready": hindrances.is_empty(),
+            "program": version::json(),
+            "members": self.order().into_iter().map(member).collect::<Vec<_>>(),
+            "problems": hindrances,
+            "advice": self.advice(),
+            "downgrade": self.way_back(),
+        })
     }
 
     fn report(&self, hindrances: &[String]) -> String {

@@ -3,9 +3,11 @@
 
 use clap::Args;
 use indicatif::HumanBytes;
+use serde_json::json;
 
 use super::{
     Backup,
+    backup::as_json,
     changes::Changes,
     past::{Cluster, State},
     scope::below,
@@ -20,13 +22,19 @@ use crate::{
 use base::{
     objects,
     tool::{
+        Output,
         client::Connection,
         failure::{Failure, failed},
+        print,
+        report::Report,
     },
 };
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
     #[command(flatten)]
     backup: Backup,
 
@@ -34,7 +42,8 @@ pub(super) struct Arguments {
     connection: Connection,
 }
 
-struct Verifier {
+struct Verifier<'a> {
+    report: &'a mut Report,
     storage: Storage,
     progress: Progress,
     /// Of all objects, by their names.
@@ -46,6 +55,15 @@ struct Verifier {
 
 impl Arguments {
     pub(super) async fn run(self) -> Result<String, Failure> {
+        let mut report = Report::new(self.output.format);
+        let verified = self.verify(&mut report).await;
+        let text = verified.as_ref().cloned().unwrap_or_default();
+        print(&report.fields(text, &json!({ "verified": verified.is_ok() })));
+        verified.map(|_| String::new())
+    }
+
+    /// Returns the last sentence of the report.
+    async fn verify(&self, report: &mut Report) -> Result<String, Failure> {
         let target = self.backup.open("there is no backup to verify")?;
         let (mut running, mut choice) = (None, self.backup.choice());
         if self.connection.has_endpoints() {
@@ -56,7 +74,9 @@ impl Arguments {
         }
         let history = History::choose(&target, &choice).await.map_err(failed)?;
         let (scratch, progress) = (Scratch::new(None)?, Progress::new("verifying"));
+        print(&report.list("checks"));
         let mut verifier = Verifier {
+            report,
             storage: scratch.storage()?,
             progress,
             bytes: 0,
@@ -67,6 +87,10 @@ impl Arguments {
         let (name, bytes, problems) =
             (history.identity.name(), HumanBytes(verifier.bytes), verifier.problems);
         drop(verifier);
+        let to = as_json(last.as_ref().map(|it| it.reached));
+        print(
+            &report.fields(String::new(), &json!({ "history": name, "bytes": bytes.0, "to": to })),
+        );
         let (Some(last), 0) = (last, problems) else {
             return Err(failed(format!("history {name} has failed verification; see above")));
         };
@@ -88,7 +112,13 @@ impl Arguments {
     }
 }
 
-impl Verifier {
+impl Verifier<'_> {
+    /// Reports one check. `result` is `ok`, `empty` or `FAILED`.
+    fn tell(&mut self, result: &str, detail: &str) {
+        let json = || json!({ "result": result.to_lowercase(), "detail": detail });
+        self.progress.print(&self.report.item(format!("{result:8}{detail}\n"), json));
+    }
+
     /// Returns the newest state, if it can be restored.
     async fn history(&mut self, history: &History) -> Result<Option<Restoration>, Error> {
         let mut lines = Vec::new();
@@ -107,11 +137,11 @@ impl Verifier {
         for (line, checkpoints, log_end) in lines {
             (last, self.expected) = (None, None);
             for error in line.read_unused().await? {
-                self.progress.print(&format!("FAILED  {error}; no restore needs it\n"));
+                self.tell("FAILED", &format!("{error}; no restore needs it"));
                 self.problems += 1;
             }
             if checkpoints.is_empty() {
-                self.progress.print(&format!("empty   {} has no checkpoint\n", line.name()));
+                self.tell("empty", &format!("{} has no checkpoint", line.name()));
             }
             for (at, checkpoint) in checkpoints.iter().enumerate() {
                 // A checkpoint may have been complete before the log that leads to it.
@@ -119,13 +149,13 @@ impl Verifier {
                 let goal = next.map_or(Goal::Newest, |next| Goal::Index(next.last));
                 let (verified, from) =
                     (self.part(line, *checkpoint, goal).await, checkpoint.mark());
-                self.progress.print(&match &verified {
-                    Ok(made) => format!("ok      {from} to {}\n", made.reached),
+                match &verified {
+                    Ok(made) => self.tell("ok", &format!("{from} to {}", made.reached)),
                     Err(
                         error @ (Error::Unreachable(_) | Error::Setting(_) | Error::Storage(_)),
                     ) => return Err(error.clone()),
-                    Err(error) => format!("FAILED  {from}: {error}\n"),
-                });
+                    Err(error) => self.tell("FAILED", &format!("{from}: {error}")),
+                }
                 self.problems += usize::from(verified.is_err());
                 last = verified.ok();
             }

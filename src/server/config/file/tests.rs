@@ -175,7 +175,7 @@ fn a_value_of_the_wrong_type_is_refused_in_etcds_words() {
     };
     let field = "into Go struct field configYAML.Config.";
     wrong(
-        "watch-progress-notify-interval: 5s\n",
+        "watch-progress-notify-interval: soon\n",
         &format!("string {field}watch-progress-notify-interval of type time.Duration"),
     );
     let heartbeat = format!("{field}heartbeat-interval of type uint");
@@ -282,6 +282,7 @@ fn numbers_are_read_in_every_form_and_taken_for_texts() {
         assert_eq!(config.settings.quota_backend_bytes, 1 << 33, "{written}");
     }
     quota("8.589934592e+09");
+    quota("8GiB");
     quota("8_589_934_592");
     quota("0x2_0000_0000");
     quota("0100000000000");

@@ -1,6 +1,6 @@
 //! Whether all is well, and if not, why: what the top of the page says.
 
-use super::overview::Found;
+use super::{overview::Found, tenants};
 
 /// Entries that a member may lack before it counts as behind.
 pub(super) const LAG_MAX: u64 = 5000;
@@ -28,7 +28,9 @@ impl Grade {
 }
 
 /// The worst first.
-pub(super) fn findings(Found { status, regions, care, .. }: &Found) -> Vec<(Grade, String)> {
+pub(super) fn findings(
+    Found { status, regions, care, throughput, .. }: &Found,
+) -> Vec<(Grade, String)> {
     let mut found = Vec::new();
     if !regions.leader_answered {
         found.push((
@@ -77,5 +79,6 @@ pub(super) fn findings(Found { status, regions, care, .. }: &Found) -> Vec<(Grad
     if let Some(percent @ FULL_PERCENT..) = percent {
         warn(format!("The store has {percent} % of its quota."));
     }
+    tenants::warnings(throughput).for_each(warn);
     found
 }

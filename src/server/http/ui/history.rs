@@ -10,12 +10,12 @@ use base::{
 const LINES_MAX: usize = 200;
 
 /// Only the form while no key has been asked for.
-pub(super) fn page(key: &str, found: Option<&HistoryResponse>) -> String {
+pub(super) fn page(key: &[u8], found: Option<&HistoryResponse>) -> String {
     let mut body = format!(
         r#"<header><a href="/ui">Orrery</a></header><section><h1>The history of a key</h1>
 <form><input name="key" value="{}" aria-label="Key" placeholder="/registry/pods/default/web"
 autocapitalize="off" required><button>Show</button></form></section>"#,
-        escaped(key)
+        escaped(&String::from_utf8_lossy(key))
     );
     if let Some(found) = found {
         for (at, version) in found.versions.iter().enumerate() {
@@ -41,12 +41,10 @@ fn changes(version: &KeyVersion, before: Option<&KeyVersion>) -> String {
     shown.chain((lines.len() > LINES_MAX).then(|| "<div>…</div>".to_owned())).collect()
 }
 
-fn end(key: &str, found: &HistoryResponse) -> String {
+fn end(key: &[u8], found: &HistoryResponse) -> String {
     let oldest = found.versions.last().and_then(|it| it.kv.as_ref()).map(|kv| kv.mod_revision);
     match (oldest, found.compact_revision) {
-        (Some(oldest), floor) if oldest > floor => {
-            key_link(key.as_bytes(), oldest, "Older versions")
-        }
+        (Some(oldest), floor) if oldest > floor => key_link(key, oldest, "Older versions"),
         (_, 0) => "There are no more versions.".to_owned(),
         (_, floor) => format!(
             "Versions before revision {floor} are compacted. <code>orrery history --since</code> \

@@ -7,6 +7,7 @@ use indicatif::{HumanBytes, HumanCount};
 use super::{
     findings::{Grade, LAG_MAX, findings},
     html::{self, card, escaped, key_link},
+    tenants,
 };
 use crate::{
     grpc::slow_calls,
@@ -18,6 +19,7 @@ use base::{
         care::Mark,
         mark::now_ms,
         region::{RegionMember, RegionsShowResponse},
+        throughput::ThroughputResponse,
     },
     types::Identity,
 };
@@ -32,6 +34,7 @@ pub(super) struct Found {
     pub(super) status: Status,
     pub(super) regions: RegionsShowResponse,
     pub(super) care: Overview,
+    pub(super) throughput: ThroughputResponse,
 }
 
 pub(super) fn page(found: &Found) -> String {
@@ -57,8 +60,16 @@ pub(super) fn page(found: &Found) -> String {
 <section id="verdict" class="{class}"><h1>{heading}</h1>{reasons}</section><main>{}</main>"#,
         found.identity.cluster,
         name(found.identity.member.0).unwrap_or_default(),
-        [members(found), backup(found), store(found), kinds(found), hot_keys(found), slow()]
-            .concat()
+        [
+            members(found),
+            backup(found),
+            store(found),
+            tenants::cards(&found.throughput),
+            kinds(found),
+            hot_keys(found),
+            slow()
+        ]
+        .concat()
     );
     html::page(heading, Some(REFRESH), &body)
 }
@@ -111,11 +122,13 @@ fn backup(Found { care, .. }: &Found) -> String {
             ("Last trial", at(it.trial)),
         ]
     });
-    card(
-        ("Backup", "None is made. <code>--backup-to</code> makes one."),
-        ["", ""],
-        rows.map(|(what, value)| [what.to_owned(), value]),
-    )
+    let none = match care.members.iter().find(|it| !it.backup_to.is_empty()) {
+        Some(it) => {
+            format!("The target is {}. No leader reports its state.", escaped(&it.backup_to))
+        }
+        None => "None is made. <code>--backup-to</code> makes one.".to_owned(),
+    };
+    card(("Backup", &none), ["", ""], rows.map(|(what, value)| [what.to_owned(), value]))
 }
 
 fn store(Found { status, care, .. }: &Found) -> String {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use serde_json::json;
 use tonic::{Code, Status};
 
 use super::plan::{Plan, Write};
@@ -25,6 +26,7 @@ use base::{
     tool::{
         client::of_status,
         failure::{Failure, failed},
+        report::Report,
     },
 };
 
@@ -45,6 +47,7 @@ const CHANGED: &str = "these have changed meanwhile, and were left alone";
 struct Writer<'a> {
     cluster: &'a Cluster,
     progress: Progress,
+    report: Report,
     planned: u64,
     done: u64,
     /// The first keys that were left, each after the reason.
@@ -53,9 +56,14 @@ struct Writer<'a> {
 
 /// # Errors
 /// Not all keys are as planned; says which and why.
-pub(super) async fn carry_out(cluster: &Cluster, mut plan: Plan) -> Result<(), Failure> {
+pub(super) async fn carry_out(
+    cluster: &Cluster,
+    mut plan: Plan,
+    mut report: Report,
+) -> Result<(), Failure> {
     let (progress, planned) = (Progress::of_keys("writing"), plan.len());
-    let mut writer = Writer { cluster, progress, planned, done: 0, left: Vec::new() };
+    progress.print(&report.list("left"));
+    let mut writer = Writer { cluster, progress, report, planned, done: 0, left: Vec::new() };
     let mut writes = std::iter::from_fn(|| plan.take().transpose()).peekable();
     while writes.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -153,14 +161,17 @@ impl Writer<'_> {
             Err(status) => format!("these have failed ({})", status.message()),
         };
         let key = objects::key(&write.key);
-        self.progress.print(&format!("left    {key}\n"));
+        self.progress.print(
+            &self.report.item(format!("left    {key}\n"), || json!({ "key": key, "reason": why })),
+        );
         if self.left.len() < NAMED_MAX {
             self.left.push((why, key));
         }
     }
 
     fn finish(mut self) -> Result<(), Failure> {
-        self.progress.print(&format!("Done for {} of them.\n", self.done));
+        let text = format!("Done for {} of them.\n", self.done);
+        self.progress.print(&self.report.fields(text, &json!({ "done": self.done })));
         self.left.sort();
         let sentence = |same: &[(String, String)]| {
             let keys: Vec<&str> = same.iter().map(|(_, key)| key.as_str()).collect();

@@ -1,6 +1,6 @@
 //! Keys that tokens are signed and checked with, from the files that etcd reads.
 
-use std::{fmt, fs, path::PathBuf};
+use std::{fmt, path::PathBuf};
 
 use aws_lc_rs::{
     hmac,
@@ -128,7 +128,13 @@ impl Key {
     pub(super) fn load(method: Method, files: &Files) -> Result<Key, Error> {
         let read = |path: &Option<PathBuf>| {
             let Some(path) = path else { return Ok(None) };
-            match fs::read(path) {
+            // Each byte of an HMAC key counts.
+            let is_raw = matches!(method.family, Family::Hmac(_));
+            match if is_raw {
+                base::small_file::read(path)
+            } else {
+                base::small_file::read_pem(path)
+            } {
                 // As in etcd, an empty file counts as missing.
                 Ok(content) if content.is_empty() => Ok(None),
                 Ok(content) => Ok(Some((path.clone(), content))),

@@ -1,9 +1,9 @@
-//! Durations as Go writes them: `300ms`, `1h30m`, `1.5s`.
+//! Durations as Go writes them: `300ms`, `1h30m`, `1.5s`; and days of 24 hours: `2d`.
 
 use std::time::Duration;
 
 /// Units with their length in nanoseconds.
-const UNITS: [(&str, u64); 8] = [
+const UNITS: [(&str, u64); 9] = [
     ("ns", 1),
     ("us", 1_000),
     ("µs", 1_000), // U+00B5
@@ -12,10 +12,11 @@ const UNITS: [(&str, u64); 8] = [
     ("s", 1_000_000_000),
     ("m", 60_000_000_000),
     ("h", 3_600_000_000_000),
+    ("d", 86_400_000_000_000),
 ];
 
 /// `None` for anything invalid, including negative durations.
-pub(crate) fn parse(text: &str) -> Option<Duration> {
+pub fn parse(text: &str) -> Option<Duration> {
     let text = text.strip_prefix('+').unwrap_or(text);
     if text == "0" {
         return Some(Duration::ZERO);
@@ -40,7 +41,7 @@ pub(crate) fn parse(text: &str) -> Option<Duration> {
 }
 
 /// Go's message for an invalid duration.
-pub(crate) fn refusal(text: &str) -> String {
+pub fn refusal(text: &str) -> String {
     let bare = text.trim_start_matches(['-', '+']);
     let digits = bare.len() - bare.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     if digits > 0 && digits == bare.len() {
@@ -60,7 +61,7 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
     let mut nanos = whole.checked_mul(unit)?;
     let mut place = unit;
     for digit in fraction.bytes() {
-        // An hour has 13 digits of nanoseconds; further digits do not count.
+        // A day has 14 digits of nanoseconds; further digits do not count.
         nanos = nanos.checked_add(u64::from(digit - b'0') * place / 10)?;
         place /= 10;
     }
@@ -84,6 +85,7 @@ mod tests {
         check("5s", Some(5_000));
         check("+5s", Some(5_000));
         check("1h30m", Some(5_400_000));
+        check("1d12h", Some(129_600_000));
         check("10m0s", Some(600_000));
         check("1.5s", Some(1_500));
         check(".5s", Some(500));
@@ -106,7 +108,7 @@ mod tests {
         check("s", None);
         check(".s", None);
         check("1.2.3s", None);
-        check("5d", None);
+        check("5w", None);
         check("9999999h", None);
     }
 }

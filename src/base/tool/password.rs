@@ -1,0 +1,88 @@
+//! Where a tool gets a user's password: a flag, a file, the user's name, or a prompt.
+
+use std::{
+    io::{self, BufRead, IsTerminal, Read},
+    path::Path,
+};
+
+use super::{
+    failure::{Failure, failed},
+    plain,
+};
+use crate::small_file;
+
+/// Bytes that are read from standard input for one password.
+const LINE_BYTES_MAX: u64 = 4096;
+
+/// The name and the password. As in etcdctl, `user` is split at its first colon only if no password
+/// is given otherwise. A file takes precedence over `password`, which may come from a variable.
+///
+/// # Errors
+/// The file or the terminal can't be read, or the file has not exactly one line.
+pub fn resolve(
+    user: &str,
+    password: Option<&str>,
+    file: Option<&Path>,
+) -> Result<(String, String), Failure> {
+    let password = match (file, password, user.split_once(':')) {
+        (Some(file), ..) if user.is_empty() => {
+            return Err(failed(format!("{}: a password file needs a user", file.display())));
+        }
+        (Some(file), ..) => of_file(file)?,
+        (None, None | Some(""), Some((name, password))) => {
+            return Ok((name.into(), password.into()));
+        }
+        (None, None, None) if !user.is_empty() => ask(user)
+            .map_err(|error| failed(format!("cannot ask for a password: {}", plain(&error))))?,
+        (None, password, _) => password.unwrap_or_default().to_owned(),
+    };
+    Ok((user.to_owned(), password))
+}
+
+/// Spaces may be part of a password, so only line ends are removed.
+fn of_file(path: &Path) -> Result<String, Failure> {
+    let wrong = |why: &str| failed(format!("password file {}: {why}", path.display()));
+    let text = small_file::read_text(path).map_err(|error| wrong(&plain(&error)))?;
+    let mut lines = text.split(['\r', '\n']).filter(|line| !line.trim().is_empty());
+    match (lines.next(), lines.next()) {
+        (Some(password), None) => Ok(password.to_owned()),
+        (None, _) => Err(wrong("it is empty")),
+        (Some(_), Some(_)) => Err(wrong("it has more than one line")),
+    }
+}
+
+/// Without a terminal, the password is the next line of standard input, as for etcdctl.
+fn ask(user: &str) -> io::Result<String> {
+    if io::stdin().is_terminal() {
+        return rpassword::prompt_password(format!("Password for {user}: "));
+    }
+    let mut line = String::new();
+    io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut line)?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_colon_is_part_of_the_name_if_the_password_is_given_separately() {
+        assert_eq!(resolve("a:b:c", None, None), Ok(("a".into(), "b:c".into())));
+        assert_eq!(resolve("a:b", Some("c"), None), Ok(("a:b".into(), "c".into())));
+        assert_eq!(resolve("a", Some(""), None), Ok(("a".into(), String::new())));
+    }
+
+    #[test]
+    fn a_password_file_has_one_line_in_any_encoding() {
+        let read = |content: &[u8]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, content).unwrap();
+            of_file(file.path()).map_err(|failure| failure.message)
+        };
+        for content in [&b"a b"[..], b"\xef\xbb\xbfa b\r\n\r\n", b"\xff\xfea\0 \0b\0\r\0"] {
+            assert_eq!(read(content).unwrap(), "a b");
+        }
+        assert!(read(b"\n").unwrap_err().ends_with("it is empty"));
+        assert!(read(b"a\nb").unwrap_err().ends_with("it has more than one line"));
+    }
+}

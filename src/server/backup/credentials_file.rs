@@ -1,0 +1,100 @@
+//! `--backup-credentials-file`: lines `NAME=VALUE`, as a shell, systemd and AWS' credentials file
+//! have them. Messages name lines and never quote them, since any part may be a secret.
+
+use std::collections::BTreeMap;
+
+/// What a file says.
+#[derive(Default)]
+pub(super) struct CredentialsFile {
+    /// By their names in lower case.
+    pub(super) variables: BTreeMap<String, String>,
+    /// One for each line that has no effect and is no comment.
+    pub(super) warnings: Vec<String>,
+}
+
+impl CredentialsFile {
+    /// `is_known` is given names in lower case. Of AWS' profiles only the default one counts.
+    ///
+    /// # Errors
+    /// The line and the name of a value that is malformed.
+    pub(super) fn parse(text: &str, is_known: fn(&str) -> bool) -> Result<CredentialsFile, String> {
+        let (mut file, mut counts) = (CredentialsFile::default(), true);
+        for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
+            let line = line.trim();
+            let mut warn = |why: &str| file.warnings.push(format!("line {number} {why}"));
+            if let Some(profile) = line.strip_prefix('[') {
+                counts = profile.split(']').next().is_some_and(|name| name.trim() == "default");
+                if !counts {
+                    warn("begins a profile that is ignored: only [default] is read");
+                }
+            }
+            if !counts || line.is_empty() || line.starts_with(['#', ';', '[']) {
+                continue;
+            }
+            let Some((name, value)) = line.split_once('=') else {
+                warn("is ignored: expected NAME=VALUE");
+                continue;
+            };
+            let name = name.strip_prefix("export").unwrap_or(name).trim().to_lowercase();
+            if !is_known(&name) {
+                warn("is ignored: no object store has a setting of that name");
+                continue;
+            }
+            let shown = name.to_uppercase();
+            let value =
+                unquoted(value).ok_or(format!("line {number}: {shown}: unmatched quote"))?;
+            if value.is_empty() {
+                warn(&format!("is ignored: {shown} is empty"));
+            } else if file.variables.insert(name, value.to_owned()).is_some_and(|old| old != value)
+            {
+                warn(&format!("replaces an earlier {shown}"));
+            }
+        }
+        Ok(file)
+    }
+}
+
+/// A value without its quotes and its comment. As in a shell, a comment follows a space.
+fn unquoted(value: &str) -> Option<&str> {
+    let Some(quote) = value.trim().chars().next().filter(|it| ['"', '\''].contains(it)) else {
+        let comment =
+            value.match_indices(['#', ';']).find(|(at, _)| value[..*at].ends_with([' ', '\t']));
+        return Some(value[..comment.map_or(value.len(), |(at, _)| at)].trim());
+    };
+    // Google's keys are JSON, which has quotes of its own.
+    let rest = &value.trim()[1..];
+    let ends = |at: &usize| matches!(rest[at + 1..].trim().chars().next(), None | Some('#' | ';'));
+    rest.match_indices(quote).map(|(at, _)| at).find(ends).map(|end| &rest[..end])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<CredentialsFile, String> {
+        CredentialsFile::parse(text, |name| ["id", "key"].contains(&name))
+    }
+
+    #[test]
+    fn a_file_is_read_as_people_write_it() {
+        for text in [
+            "ID=a\r\nKEY=b#=\r\n",
+            "ID=a\rKEY=b#=\r",
+            "# ID=x\nexport ID='a' # it's new\nexport\tKEY=\"b#=\"",
+            "ID=a  # note\nKEY=b#=\t; note",
+            "[default] # ours\nid = a\nkey = b#=\n[other]\nid = c",
+        ] {
+            let values: Vec<_> = parse(text).unwrap().variables.into_values().collect();
+            assert_eq!(values, ["a", "b#="], "{text}");
+        }
+    }
+
+    #[test]
+    fn each_line_without_effect_is_named_and_not_quoted() {
+        let file = parse("KEY: secret\nKYE=secret\nID=\nKEY=a\nKEY=secret\n[x]\nKEY=b").unwrap();
+        let lines: Vec<_> = file.warnings.iter().map(|it| &it[5..6]).collect();
+        assert_eq!(lines, ["1", "2", "3", "5", "6"]);
+        assert!(!file.warnings.concat().contains("secret"));
+        assert_eq!(parse("\nKEY='secret").err().unwrap(), "line 2: KEY: unmatched quote");
+    }
+}

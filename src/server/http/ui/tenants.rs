@@ -1,0 +1,50 @@
+//! What the page shows of tenants and storage limits.
+
+use indicatif::{HumanBytes, HumanCount};
+
+use super::html::{card, escaped};
+use base::proto::throughput::{Limit, TenantUsage, ThroughputResponse};
+
+/// Rows of each card, the busiest or fullest first.
+const ROWS_MAX: usize = 12;
+
+/// The per cent of a limit from which the page warns.
+const FULL_PERCENT: u64 = 90;
+
+/// Nothing while there are no budgets.
+pub(super) fn cards(shown: &ThroughputResponse) -> String {
+    if shown.tenants.is_empty() {
+        return String::new();
+    }
+    let mut tenants: Vec<&TenantUsage> = shown.tenants.iter().collect();
+    tenants.sort_by(|one, other| other.rate.total_cmp(&one.rate));
+    let tenants = tenants.into_iter().take(ROWS_MAX).map(|it| {
+        let waited = HumanCount(it.minutes.iter().map(|minute| minute.throttled).sum());
+        [escaped(&it.name), format!("{:.0}", it.rate), waited.to_string()]
+    });
+    let limits = fullest(shown).map(|(percent, it)| {
+        let stored = format!("{} keys, {}", HumanCount(it.keys), HumanBytes(it.bytes));
+        [format!("{}<small>{stored}</small>", escaped(&it.prefix)), format!("{percent}&nbsp;%")]
+    });
+    card(("Tenants", ""), ["name", "RU/s", "throttled in an hour"], tenants)
+        + &card(("Storage limits", "There are none."), ["prefix", "used"], limits)
+}
+
+/// A sentence for each prefix that is at or near its limit.
+pub(super) fn warnings(shown: &ThroughputResponse) -> impl Iterator<Item = String> {
+    let full = fullest(shown).filter(|(percent, _)| *percent >= FULL_PERCENT);
+    full.map(|(percent, it)| {
+        format!("The keys under {} are at {percent} % of their limit.", it.prefix)
+    })
+}
+
+/// What is stored under limited prefixes, with the per cent of the nearer bound.
+fn fullest(shown: &ThroughputResponse) -> impl Iterator<Item = (u64, &Limit)> {
+    let percent = |used: u64, limit| (used * 100).checked_div(limit).unwrap_or(0);
+    let each = shown.in_force.iter().flat_map(|it| it.limits()).zip(&shown.stored);
+    let mut all: Vec<_> = each
+        .map(|(limit, it)| (percent(it.keys, limit.keys).max(percent(it.bytes, limit.bytes)), it))
+        .collect();
+    all.sort_by_key(|(percent, _)| std::cmp::Reverse(*percent));
+    all.into_iter().take(ROWS_MAX)
+}

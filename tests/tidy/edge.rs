@@ -1,0 +1,85 @@
+//! Rules for the modules that clients reach: no import cycle, no way around admission.
+//! `tests/interop/admission_test.go` calls every gRPC method.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use super::{is_tests, named_after, occurrences, visit};
+
+/// Routes whose handlers take every request through admission.
+const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/v3/", "/v3/{*path}"];
+
+/// Routes that anybody may read, as in etcd. They show no key and change nothing.
+const PUBLIC: &[&str] = &[
+    "/version",
+    "/metrics",
+    "/health",
+    "/{page}",
+    "/{page}/{}",
+    "/debug/vars",
+    "/debug/pprof/",
+    "/debug/pprof/{name}",
+    "/debug/pprof/cmdline",
+    "/debug/pprof/threadcreate",
+    "/debug/requests",
+    "/debug/events",
+];
+
+/// Gives `check` the path below `folder`, and the code without its tests, of each file.
+fn each_file(folder: &str, mut check: impl FnMut(&Path, &str)) {
+    visit(Path::new(folder), &mut |path, text| {
+        if !is_tests(path) {
+            check(path.strip_prefix(folder).unwrap(), text.split("#[cfg(test)]").next().unwrap());
+        }
+    });
+}
+
+#[test]
+fn every_http_route_is_admitted_or_declared_public() {
+    let mut routes = BTreeSet::new();
+    each_file("src/server", |_, code| {
+        for call in [".route(", ".route_service(", ".nest(", ".nest_service("] {
+            let path = |at: usize| code[at..].split('"').nth(1).unwrap_or(call).to_owned();
+            routes.extend(occurrences(code, call).into_iter().map(path));
+        }
+    });
+    assert_eq!(routes, ADMITTED.iter().chain(PUBLIC).map(|it| (*it).to_owned()).collect());
+}
+
+#[test]
+fn services_propose_only_with_a_permit() {
+    let mut proposing = Vec::new();
+    for folder in ["src/server/grpc", "src/server/http"] {
+        each_file(folder, |path, code| {
+            if code.contains("passage.propose(") || code.contains(".proposer") {
+                proposing.push(path.display().to_string());
+            }
+        });
+    }
+    assert_eq!(proposing, ["metrics.rs"]);
+}
+
+#[test]
+fn the_grpc_modules_have_no_import_cycle() {
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    each_file("src/server/grpc", |path, code| {
+        let module = path.iter().next().unwrap().to_string_lossy().replace(".rs", "");
+        let mut named = named_after(code, "grpc::");
+        if path.iter().count() == 1 {
+            named.extend(named_after(code, "super::"));
+        }
+        let others = named.into_iter().map(|(_, name)| name.to_owned()).filter(|it| *it != module);
+        imports.entry(module.clone()).or_default().extend(others);
+    });
+    assert!(imports["lock"].contains("queue"));
+    while let Some(leaf) = imports
+        .iter()
+        .find(|(_, used)| used.iter().all(|it| !imports.contains_key(it)))
+        .map(|(module, _)| module.clone())
+    {
+        imports.remove(&leaf);
+    }
+    assert!(imports.is_empty(), "these are in a cycle, or import one: {imports:#?}");
+}
