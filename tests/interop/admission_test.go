@@ -19,6 +19,8 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/emptypb"
+
+	"orrery.invalid/tests/members"
 )
 
 // total adds up the series of the first member's metrics that begin with a text.
@@ -257,4 +259,26 @@ func mostKeysUnderALimitOfThree(t *testing.T, failpoints string) (most int64) {
 		check(t, w.Start())
 	}
 	return most
+}
+
+// A member that is down can't agree to the newer format, as one of an earlier release can't.
+func TestALimitHoldsWithoutAllMembersAndBecomesExactWithThem(t *testing.T) {
+	t.Parallel()
+	w := startWatcher(t, 3)
+	client, away := newClient(t, w.Endpoints()[0]), w.Members[2]
+	w.set("--throughput 100000")
+	away.Kill()
+	eventually(t, patience, "the limit is set", func() bool {
+		_, err := w.Throughput("set --limit shop/ --max-keys 1")
+		return err == nil
+	})
+	must(client.Put(deadline(t), "shop/a", ""))
+	fails(t, doing(client, clientv3.OpPut("shop/b", ""))(deadline(t)), "limit of 1 keys")
+	isExact := func() bool {
+		return slices.ContainsFunc(w.Members, func(m *members.Member) bool { return m.Logged(`in use now","format":6`) > 0 })
+	}
+	expect(t, "exact before", isExact(), false)
+	check(t, away.Start())
+	eventually(t, patience, "the format is raised", isExact)
+	w.shows("shop/ 1 of 1")
 }
