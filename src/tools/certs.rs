@@ -212,6 +212,6 @@ mod tests {
         };
         let words = "certs: the following required arguments were not provided: --out <DIR>";
         assert_eq!(run(&["certs", "--host", "m1"]), words);
-        assert_eq!(run(&["certs", "--no"]), "certs: unexpected argument '--no' found");
+        assert_eq!(run(&["certs", "--no"]), "certs: unknown flag: --no");
     }
 }

@@ -172,7 +172,6 @@ impl Arguments {
         let format = Format::parse(&self.write_out)?;
         output::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
         let connection = &self.connection;
-        connection.read_password()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;
         let asked = match self.command {
@@ -207,6 +206,7 @@ enum Ask {
 
 impl Command {
     fn ask(self, connection: &Connection) -> Result<Ask, Failure> {
+        connection.read_password()?;
         Ok(match self {
             Command::List => Ask::List,
             Command::SetPriorities { priorities, force } => {

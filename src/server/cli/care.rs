@@ -223,7 +223,10 @@ fn moment(text: &str) -> Result<Moment, String> {
     if let Ok(revision @ 1..) = text.parse() {
         return Ok(Moment::Revision(revision));
     }
-    if let Ok(ago) = duration(text.trim_end_matches(" ago")) {
+    // Go's `0` needs no unit, but here a plain number is a revision.
+    if text.parse::<i64>().is_err()
+        && let Ok(ago) = duration(text.trim_end_matches(" ago"))
+    {
         let ago_ms = ago.as_millis().try_into().unwrap_or(i64::MAX);
         return Ok(Moment::Time(now_ms().saturating_sub(ago_ms), Some(ago_ms)));
     }

@@ -44,8 +44,10 @@ impl lease_server::Lease for Lease {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let permit = self.calls.admit(&request, validate::lease_grant(request.get_ref())).await?;
+        let permit = self.calls.admit(&request, Ok(())).await?;
         let call = |permit| async move {
+            // etcd reports an alarm before a TTL that is too large.
+            validate::lease_grant(request.get_ref())?;
             let mut response = self.proposals.propose(&permit, request.into_inner()).await?;
             self.header.fill(&mut response.header);
             Ok(Response::new(response))

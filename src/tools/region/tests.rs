@@ -57,8 +57,8 @@ fn a_wrong_command_line_is_refused_in_one_line() {
     check("set-priorities eastus", "\"eastus\" is no REGION=PRIORITY, such as eastus=0");
     check("set-priorities eastus=x", "\"eastus=x\" is no REGION=PRIORITY, such as eastus=0");
     check("configure", "configure needs --locations, --enable-automatic-failover or --failback");
-    check("list --no", "unknown flag: --no");
-    check("lose eastus", "unknown command \"lose\"");
+    check("list --endpoint", "unknown flag: --endpoint; did you mean \"--endpoints\"?");
+    check("ofline eastus", "unknown command \"ofline\"; did you mean \"offline\"?");
 }
 
 fn member(id: u64, region: &str, connected: bool, lag: u64) -> RegionMember {
