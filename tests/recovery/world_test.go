@@ -71,6 +71,11 @@ func newWorld(seed int, failpoints string) *world {
 }
 
 func (w *world) close(keepsFiles bool) {
+	if keepsFiles && w.cluster != nil {
+		for _, m := range w.cluster.Members {
+			saveStacks(m)
+		}
+	}
 	for _, cleanup := range slices.Backward(w.cleanups) {
 		cleanup()
 	}
@@ -81,6 +86,20 @@ func (w *world) close(keepsFiles bool) {
 		w.note("logs are in %s", w.dir)
 	} else {
 		check(os.RemoveAll(w.dir))
+	}
+}
+
+// saveStacks writes the stacks of a member's threads beside its log, if gdb is installed: a member that hangs logs nothing.
+func saveStacks(m *members.Member) {
+	if m.Process == nil || !m.Process.Running() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	gdb := exec.CommandContext(ctx, "gdb", "-batch", "-readnever", "-iex", "set debuginfod enabled off",
+		"-ex", "thread apply all bt", "-p", fmt.Sprint(m.Process.Command.Process.Pid))
+	if stacks, err := gdb.Output(); err == nil {
+		check(os.WriteFile(m.Log+".stacks", stacks, 0o600))
 	}
 }
 

@@ -29,6 +29,9 @@ use crate::{
 /// Where a member of etcd is by default.
 const ENDPOINT: &str = "127.0.0.1:2379";
 
+/// Time between two pings during a call, and for the answer. A member that hangs ends the call.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
 /// Where members are, and how to authenticate to them.
 #[derive(Debug, Default, Args)]
 pub struct Connection {
@@ -225,7 +228,10 @@ impl Connection {
         };
         let is_secure = url.starts_with("https");
         let endpoint = Endpoint::from_shared(url).map_err(|error| at(because(&error)))?;
-        let mut endpoint = endpoint.connect_timeout(self.dial_timeout);
+        let mut endpoint = endpoint
+            .connect_timeout(self.dial_timeout)
+            .http2_keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE);
         if is_secure {
             let refused = |error| interrupted(format!("{}: {}", self.tls_files(), because(&error)));
             endpoint = match self.verifies_server() {

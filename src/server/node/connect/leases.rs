@@ -92,6 +92,7 @@ impl Duty {
         ttls.retain(|id, _| found.ids.contains(id));
         self.take_leases(found).await?;
         let observed = self.observe(link, stream::iter(ttls.clone().into_keys()).boxed()).await?;
+        self.renewals(|seen| seen.note_sample());
         // An id may have been granted again, for longer.
         let longer = observed.iter().filter(|(time, _)| time.granted_ttl > ttls[&time.id]);
         let longer = longer.map(|(time, _)| full(time.id, time.granted_ttl)).collect();
@@ -100,7 +101,7 @@ impl Duty {
 
     /// The times of leases at the source, each with whether it has been renewed since the last
     /// look.
-    async fn observe(
+    pub(super) async fn observe(
         &self,
         link: &Link,
         ids: BoxStream<'_, i64>,

@@ -3,14 +3,15 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use tokio::time::Instant;
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
 
 use super::{
     duty::Duty,
     foreign::{NAMED_MAX, named},
     trouble::Trouble,
 };
-use crate::node::Freshness;
+use crate::{node::Freshness, source::Link};
 use base::{
     proto::{etcdserverpb::LeaseTimeToLiveResponse, peer::Passed},
     types::LeaseId,
@@ -18,6 +19,12 @@ use base::{
 
 /// A rise by less may come from the rates of the two clocks.
 const MARGIN: Duration = Duration::from_millis(250);
+
+/// Time between two samples in which a renewal shows, although the source tells whole seconds.
+const WINDOW: Duration = Duration::from_secs(3);
+
+/// A longer time between two samples is a gap, as with many leases or on a busy machine.
+const GAP: Duration = Duration::from_secs(1);
 
 /// How long a member may take to say what it has renewed.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +41,8 @@ pub(super) struct Renewals {
     deadlines: HashMap<i64, Instant>,
     /// When a renewal of each was last noticed.
     noticed: HashMap<i64, Instant>,
+    /// The first and the last sample of all leases since the last gap.
+    sampled: Option<(Instant, Instant)>,
 }
 
 impl Renewals {
@@ -55,6 +64,17 @@ impl Renewals {
         *deadline = if is_renewed { latest } else { latest.min(*deadline) };
         self.noticed.extend(is_renewed.then(|| (time.id, Instant::now())));
         is_renewed
+    }
+
+    /// All leases have just been observed.
+    pub(super) fn note_sample(&mut self) {
+        let (now, continued) = (Instant::now(), self.sampled.filter(|it| it.1.elapsed() <= GAP));
+        self.sampled = Some((continued.map_or(now, |(first, _)| first), now));
+    }
+
+    /// Whether a client that keeps renewing would have been noticed by now.
+    fn is_current(&self) -> bool {
+        self.sampled.is_some_and(|(first, last)| last.elapsed() <= GAP && last - first >= WINDOW)
     }
 
     /// This leader has just renewed a lease for so many seconds; `None` before it tries.
@@ -91,8 +111,23 @@ impl Duty {
     }
 
     /// Refuses if a lease with keys was renewed within `quiet`, and not through this cluster.
-    pub(super) async fn refuse_renewals(&self, quiet: Duration) -> Result<(), Trouble> {
-        let mut ids = self.renewals(|seen| seen.within(quiet));
+    pub(super) async fn refuse_renewals(
+        &self,
+        link: &Link,
+        quiet: Duration,
+    ) -> Result<(), Trouble> {
+        if quiet.is_zero() {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        if !self.renewals(|seen| seen.is_current()) {
+            let all = stream::iter(link.leases().await?);
+            if !self.observe(link, all.clone().boxed()).await?.is_empty() {
+                sleep(WINDOW.min(quiet)).await;
+                self.observe(link, all.boxed()).await?;
+            }
+        }
+        let mut ids = self.renewals(|seen| seen.within(quiet + begun.elapsed()));
         if ids.is_empty() {
             return Ok(());
         }
@@ -125,6 +160,17 @@ impl Duty {
 mod tests {
     use super::*;
     use base::proto::etcdserverpb::ResponseHeader;
+
+    #[tokio::test(start_paused = true)]
+    async fn samples_are_not_relied_on_during_a_gap_or_soon_after_it() {
+        let (mut seen, mut found) = (Renewals::default(), Vec::new());
+        for pause in [1, 1, 1, 1, 5, 1, 1, 1, 1] {
+            seen.note_sample();
+            sleep(Duration::from_secs(pause)).await;
+            found.push(seen.is_current());
+        }
+        assert_eq!(found, [false, false, false, true, false, false, false, false, true]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_time_that_rises_within_one_term_is_a_renewal() {

@@ -85,7 +85,7 @@ impl Duty {
         let leases = link.leases().await?.into_iter().collect();
         self.refuse_compacted(after, &known, quiet).await?;
         self.refuse_strangers((after, last), known, leases).await?;
-        self.refuse_renewals(quiet).await?;
+        self.refuse_renewals(link, quiet).await?;
         Ok(last)
     }
 
