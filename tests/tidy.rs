@@ -260,6 +260,13 @@ fn check_words(code: &str, faults: &mut Faults<'_>) {
             }
         }
     }
+    for at in occurrences(code, "tokio::").into_iter().filter(|_| path.starts_with("src/server")) {
+        let names = code[at..].split([';', '(', '!']).next().unwrap_or_default();
+        if names.contains("sync::") && !occurrences(names, "watch").is_empty() {
+            faults
+                .add(at, "nested reads of tokio's watch deadlock; use `base::sync::watch`".into());
+        }
+    }
     if !is_at(&path, &[STATUS_FILE, OTHER_STATUS]) {
         for constructor in STATUS {
             for at in occurrences(code, &format!("Status::{constructor}(")) {

@@ -153,8 +153,6 @@ pub(crate) mod status {
 pub(crate) mod stats {
     use std::{net::SocketAddr, time::Duration};
 
-    use axum::http::Extensions;
-
     pub(crate) const KV: &str = "etcdserverpb.KV";
 
     pub(crate) struct Call;
@@ -165,10 +163,6 @@ pub(crate) mod stats {
         }
 
         pub(crate) fn end(self, _: Duration) {}
-    }
-
-    pub(crate) fn remote(_: &Extensions) -> Option<SocketAddr> {
-        None
     }
 }
 

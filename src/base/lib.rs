@@ -9,6 +9,7 @@ pub mod data_dir;
 pub mod log;
 pub mod panics;
 pub mod permissions;
+pub mod sync;
 
 pub mod network;
 pub mod region;

@@ -50,7 +50,7 @@ use openraft::{
     ChangeMembers, async_runtime::watch::WatchReceiver, impls::EmptyNode,
     type_config::alias::WatchReceiverOf,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 pub(crate) use answering::Answering;
@@ -74,8 +74,8 @@ pub use type_config::founding_membership;
 pub use workers::{Threads, Workers};
 
 use apply::ApplyHandle;
-use base::types::MemberId;
 pub use base::types::Timing;
+use base::{sync::watch, types::MemberId};
 use campaign::Candidacy;
 pub(crate) use campaign::Follower;
 pub(crate) use history_check::HistoryCheck;

@@ -210,7 +210,7 @@ impl Command {
 
 async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse, Failure> {
     let channel: Channel = connection.dial_any().await.map_err(|failure| {
-        let at = connection.endpoints().join(",");
+        let at = connection.redacted_endpoints().join(",");
         Failure { message: format!("no Orrery answers at {at}: {}", failure.message), ..failure }
     })?;
     let user = connection.as_user(channel.clone()).await?;

@@ -121,8 +121,8 @@ struct Force {
 
 impl Force {
     /// The password goes along: without a leader, no token is issued.
-    fn by(self, connection: &Connection) -> Option<Forced> {
-        let (user, password) = connection.login().unwrap_or_default();
+    fn by(self, login: Option<(&str, &str)>) -> Option<Forced> {
+        let (user, password) = login.unwrap_or_default();
         self.force.then(|| Forced { user: user.to_owned(), password: password.to_owned() })
     }
 }
@@ -206,23 +206,23 @@ enum Ask {
 
 impl Command {
     fn ask(self, connection: &Connection) -> Result<Ask, Failure> {
-        connection.read_password()?;
+        let login = connection.login()?;
         Ok(match self {
             Command::List => Ask::List,
             Command::SetPriorities { priorities, force } => {
-                let (locations, force) = (locations(&priorities)?, force.by(connection));
+                let (locations, force) = (locations(&priorities)?, force.by(login));
                 Ask::SetPriorities(RegionsSetPrioritiesRequest { locations, force })
             }
             Command::Failover { to: location_name, force } => {
-                let force = force.by(connection);
+                let force = force.by(login);
                 Ask::Failover(RegionsFailoverRequest { location_name, force })
             }
             Command::Offline { region: location_name, force } => {
-                let force = force.by(connection);
+                let force = force.by(login);
                 Ask::Offline(RegionsOfflineRequest { location_name, force })
             }
             Command::Online { region: location_name, force } => {
-                let force = force.by(connection);
+                let force = force.by(login);
                 Ask::Online(RegionsOnlineRequest { location_name, force })
             }
             Command::Add { region } => Ask::Add(region),

@@ -135,6 +135,21 @@ func TestACallerWithoutPermissionRaisesNoAlarm(t *testing.T) {
 	expect(t, "alarms", len(must(other.AlarmList(deadline(t))).Alarms), 0)
 }
 
+func TestADeniedListOfLeasesIsFree(t *testing.T) {
+	t.Parallel()
+	w := startWatcher(t, 1, "--bcrypt-cost=4")
+	client := newClient(t, w.Endpoints()...)
+	must(client.Put(deadline(t), "a", "", clientv3.WithLease(must(client.Grant(deadline(t), 600)).ID)))
+	w.set("--throughput 400")
+	for _, line := range []string{"user add root:r", "user grant-role root root", "user add other:o", "auth enable"} {
+		etcdctl(t, w.Endpoints(), "", strings.Fields(line)...)
+	}
+	before := w.total("TotalRequestUnits_total")
+	_, err := newClientWith(t, clientv3.Config{Endpoints: w.Endpoints(), Username: "other", Password: "o"}).Leases(deadline(t))
+	fails(t, err, "permission denied")
+	expect(t, "request units", w.total("TotalRequestUnits_total"), before)
+}
+
 func TestEachTenantPaysForItsKeysAndForTheWorkOnThem(t *testing.T) {
 	t.Parallel()
 	w := startWatcher(t, 1)

@@ -67,7 +67,9 @@ func TestPasswordsAreReadFromFilesAndInputAndNeverShown(t *testing.T) {
 	port := must(members.Reserve())
 	defer port.Close()
 	shown := page(t, w.Endpoints()[0]+"/debug/vars") + page(t, w.Endpoints()[0]+"/debug/pprof/cmdline") + w.Members[0].LogEnd(100_000)
-	for _, line := range []string{"help undo", "cluster connect --help", "snapshot save -h", "backup list", "history a", "history a --pasword=" + secret} {
+	for _, line := range []string{"help undo", "cluster connect --help", "snapshot save -h", "backup list", "history a", "history a --pasword=" + secret,
+		"cluster list", "region list", "throughput show", "upgrade check", "backup status", "snapshot save f",
+		"snapshot save f --endpoints " + port.Address() + ",http://a:" + secret + "@" + port.Address()} {
 		output, errors := runTool(t, line, "", "ETCDCTL_USER=root:"+secret, "ORRERY_SOURCE_PASSWORD="+secret,
 			"ETCD_BACKUP_TO=s3://id:"+secret+"@bucket", "ETCDCTL_ENDPOINTS=http://a:"+secret+"@"+port.Address())
 		shown += output + errors
@@ -75,6 +77,20 @@ func TestPasswordsAreReadFromFilesAndInputAndNeverShown(t *testing.T) {
 	contains(t, shown, "Usage: orrery cluster connect", "s3://xxxxx@bucket", "xxxxx@"+port.Address(), `did you mean "--password"?`)
 	for line := range strings.Lines(shown) {
 		expect(t, line, strings.Contains(line, secret), false)
+	}
+}
+
+func TestAnUnknownServerCertificateIsAcceptedOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+	s := startSecure(t, orrery(t), "--bcrypt-cost=4")
+	root := must(s.authority.Issue("root"))
+	show := "throughput show --endpoints " + s.Endpoints()[0] + " --cert " + root.Certificate + " --key " + root.Key
+	for _, it := range [][3]string{
+		{"", "", "UnknownIssuer"}, {" --insecure-skip-tls-verify=false", "true", "UnknownIssuer"},
+		{" --insecure-skip-tls-verify", "", "no budgets"}, {"", "true", "no budgets"},
+	} {
+		output, errors := runTool(t, show+it[0], "", "ETCDCTL_INSECURE_SKIP_TLS_VERIFY="+it[1])
+		contains(t, output+errors, it[2])
 	}
 }
 

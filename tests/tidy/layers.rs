@@ -7,6 +7,7 @@ pub(crate) const LAYERS: &[(&str, &[&str])] = &[
     ("duration", &[]),
     ("size", &[]),
     ("secrets", &[]),
+    ("sync", &[]),
     ("proto", &["types"]),
     ("characters", &[]),
     ("small_file", &["characters"]),
@@ -52,6 +53,7 @@ pub(crate) const LAYERS: &[(&str, &[&str])] = &[
         &[
             "state_machine",
             "watch",
+            "sync",
             "settings",
             "storage",
             "log",
@@ -87,6 +89,7 @@ pub(crate) const LAYERS: &[(&str, &[&str])] = &[
         &[
             "settings",
             "grpc",
+            "sync",
             "objects",
             "secrets",
             "node",
@@ -123,6 +126,7 @@ const CORE: &[&str] = &[
 ];
 /// Of the core, the edge imports the error enums.
 const EDGE: &[&str] = &[
+    "sync",
     "settings",
     "node",
     "proto",

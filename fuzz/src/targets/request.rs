@@ -17,7 +17,6 @@ use axum::{
 use bytes::Bytes;
 use futures::stream;
 use prost::Message;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming, codec::Codec};
 use tonic_prost::ProstCodec;
@@ -36,8 +35,7 @@ use crate::{
     node::Serves,
     settings::Settings,
 };
-use base::{
-    proto::{
+use base::{proto::{
         care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest},
         command::{Command, command::Operation},
         connect::{
@@ -60,8 +58,7 @@ use base::{
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},
     },
-    types::MemberId,
-};
+    types::MemberId, sync::watch};
 
 /// In the second byte of an input: what follows is one message, not a body.
 pub(crate) const ONE_MESSAGE: u8 = 0x80;

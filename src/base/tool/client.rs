@@ -147,6 +147,11 @@ impl Connection {
         endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).collect()
     }
 
+    /// The same without passwords, for messages.
+    pub fn redacted_endpoints(&self) -> Vec<String> {
+        self.endpoints().into_iter().map(redact_url).collect()
+    }
+
     /// Whether endpoints or a client certificate are given.
     pub fn names_a_cluster(&self) -> bool {
         self.endpoints.is_some() || !self.cert.is_empty()
@@ -166,18 +171,15 @@ impl Connection {
         command: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         // The time that typing takes does not count.
-        self.read_password()?;
+        self.login()?;
         match self.command_timeout {
             None => command.await,
             Some(limit) => match timeout(limit, command).await {
                 Ok(done) => done,
-                Err(_) => {
-                    let endpoints: Vec<_> = self.endpoints().into_iter().map(redact_url).collect();
-                    Err(interrupted(format!(
-                        "context deadline exceeded ({})",
-                        endpoints.join(", ")
-                    )))
-                }
+                Err(_) => Err(interrupted(format!(
+                    "context deadline exceeded ({})",
+                    self.redacted_endpoints().join(", ")
+                ))),
             },
         }
     }
@@ -185,7 +187,7 @@ impl Connection {
     /// A connection to the first endpoint that knows of a leader; if none does, to the first that
     /// answers.
     pub async fn dial_any(&self) -> Result<Channel, Failure> {
-        self.read_password()?;
+        self.login()?;
         let (mut leaderless, mut failures) = (None, Vec::new());
         for endpoint in self.endpoints() {
             match self.dial(endpoint).await {
@@ -218,7 +220,7 @@ impl Connection {
     }
 
     pub async fn dial(&self, endpoint: &str) -> Result<Channel, Failure> {
-        self.read_password()?;
+        self.login()?;
         let at = |why: String| interrupted(format!("{}: {why}", redact_url(endpoint)));
         let has_tls = [&self.cacert, &self.cert].iter().any(|file| !file.is_empty());
         let url = match endpoint.contains("://") {
@@ -276,40 +278,31 @@ impl Connection {
         Ok(config)
     }
 
-    /// Reads or asks for the password, once. Connecting does so, too.
+    /// Name and password, if there is a name. The first call reads or asks for the password.
     ///
     /// # Errors
     /// As [`password::resolve`].
-    pub fn read_password(&self) -> Result<(), Failure> {
-        if self.login.get().is_none() {
-            let login = password::resolve(
-                &self.user,
-                self.password.as_deref(),
-                self.password_file.as_deref(),
-            )?;
-            self.login.get_or_init(|| login);
-        }
-        Ok(())
-    }
-
-    /// Name and password, if there is a name. Only after [`Connection::read_password`].
-    pub fn login(&self) -> Option<(&str, &str)> {
-        let (name, password) = self.login.get().filter(|_| !self.user.is_empty())?;
-        Some((name, password))
+    pub fn login(&self) -> Result<Option<(&str, &str)>, Failure> {
+        let (name, password) = match self.login.get() {
+            Some(login) => login,
+            None => {
+                let (password, file) = (self.password.as_deref(), self.password_file.as_deref());
+                let login = password::resolve(&self.user, password, file)?;
+                self.login.get_or_init(|| login)
+            }
+        };
+        Ok((!self.user.is_empty()).then_some((name, password)))
     }
 
     /// The token that a user has after a login; `None` without a login or authentication.
     pub async fn token(&self, channel: Channel) -> Result<Option<MetadataValue<Ascii>>, Failure> {
-        let Some((name, password)) = self.login() else { return Ok(None) };
+        let Some((name, password)) = self.login()? else { return Ok(None) };
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
-        let answer = match AuthClient::new(channel).authenticate(request).await {
-            Err(status) if status.message().ends_with("authentication is not enabled") => {
-                return Ok(None);
-            }
-            answer => answer.map_err(of_status)?,
-        };
-        let token = answer.into_inner().token.parse();
-        token.map(Some).map_err(|_| interrupted("the token is not valid text"))
+        let token = authenticate(channel, request).await.map_err(of_status)?;
+        token
+            .map(|it| it.parse())
+            .transpose()
+            .map_err(|_| interrupted("the token is not valid text"))
     }
 
     /// What makes the calls of a client those of the user, if there is one.
@@ -318,6 +311,20 @@ impl Connection {
     /// As [`Connection::token`].
     pub async fn as_user(&self, channel: Channel) -> Result<AsUser, Failure> {
         self.token(channel).await.map(AsUser)
+    }
+}
+
+/// Gets a token; `None` if authentication is not enabled.
+///
+/// # Errors
+/// The login is refused, or not answered.
+pub async fn authenticate(
+    channel: Channel,
+    request: AuthenticateRequest,
+) -> Result<Option<String>, tonic::Status> {
+    match AuthClient::new(channel).authenticate(request).await {
+        Err(status) if status.message().ends_with("authentication is not enabled") => Ok(None),
+        answer => Ok(Some(answer?.into_inner().token)),
     }
 }
 

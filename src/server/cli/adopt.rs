@@ -13,10 +13,7 @@ use std::{collections::BTreeSet, fs, io, path::Path, time::Duration};
 
 use anyhow::Context;
 use futures::future::join_all;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 pub(super) use aside::{is_adopted, set_aside, wal_dir};
@@ -35,6 +32,7 @@ use crate::{
 use base::{
     data_dir::DataDir,
     network::PeerUrl,
+    sync::watch,
     types::{Identity, MemberId},
 };
 

@@ -10,10 +10,11 @@ use tonic::{Request, Response, Status, async_trait, metadata::MetadataMap};
 use crate::{
     grpc::{
         admission::{CallAdmission, charged, tell},
-        kv::{Messages, is_read_only, parts},
+        kv::{Messages, parts},
         stats::Told,
         status, validate,
     },
+    mvcc::txn::is_read_only,
     node::{Charge, Error, Method, Permit, Priced, uncancelled},
 };
 use base::{

@@ -116,7 +116,7 @@ impl Gate {
         if method.is_endless() || method.service == stats::KV {
             return next.run(request).await;
         }
-        let remote = stats::remote(request.extensions());
+        let remote = who::remote(request.extensions());
         let told = stats::Call::start((method.service, method.name), remote);
         let response = next.run(request).await;
         told.end(self.settings.warning_unary_request_duration);

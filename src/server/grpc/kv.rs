@@ -26,6 +26,7 @@ use crate::{
         validate, who,
     },
     mvcc,
+    mvcc::txn::is_serializable,
     node::{Admission, Error, Fresh, Freshness, Passage, Permit, Reader, Who, requests::spans},
     settings::Settings,
     state_machine::View,
@@ -40,7 +41,6 @@ use base::{
 };
 
 pub(crate) use chunks::Messages;
-pub(crate) use read_only::is_read_only;
 
 #[derive(Clone)]
 pub(crate) struct Kv {
@@ -129,7 +129,7 @@ impl Kv {
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
         // A transaction that may change something is always evaluated on the newest state.
-        let asked = match read_only::is_serializable(request.get_ref()) {
+        let asked = match is_serializable(request.get_ref()) {
             Some(serializable) => Some(self.levels.of(&request, serializable).await?),
             None => None,
         };

@@ -5,9 +5,9 @@
 use std::{sync::Arc, time::Duration};
 
 use http::HeaderMap;
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 
-use base::types::MemberId;
+use base::{sync::watch, types::MemberId};
 
 /// Election timeouts for which a stream outlives its leader. A new election takes about one, and
 /// opening a new stream costs more than waiting.
@@ -74,12 +74,12 @@ mod tests {
     async fn a_stream_outlives_a_short_absence_of_the_leader() {
         let (sender, leadership) = leadership(Some(1));
         let lost = tokio::spawn(leadership.lost_leader());
-        sender.send(None).unwrap();
+        sender.send_replace(None);
         tokio::time::sleep(ELECTION * 2).await;
-        sender.send(Some(MemberId(2))).unwrap();
+        sender.send_replace(Some(MemberId(2)));
         tokio::time::sleep(ELECTION * 10).await;
         assert!(!lost.is_finished());
-        sender.send(None).unwrap();
+        sender.send_replace(None);
         let since = Instant::now();
         lost.await.unwrap();
         assert_eq!(since.elapsed().as_secs(), 3);

@@ -7,13 +7,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::extract::ConnectInfo;
 use prost::Message;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use tracing::{debug, warn};
 
 use crate::{
-    grpc::kv::{Kv, is_read_only, parts},
+    grpc::{
+        kv::{Kv, parts},
+        who::remote,
+    },
+    mvcc::txn::is_read_only,
     node::Permit,
     settings::Settings,
 };
@@ -136,11 +139,6 @@ impl Call {
             "apply request took too long"
         );
     }
-}
-
-/// The client's address, if the listener knows it.
-pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
-    extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(remote)| *remote)
 }
 
 /// The KV service, with a log line for each call that needs one.

@@ -34,8 +34,13 @@ pub(crate) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Who {
         token,
         common_name: name.filter(|_| !by_gateway).cloned(),
         certificate: name.or_else(|| extensions.get::<GatewayName>().map(|it| &it.0)).cloned(),
-        address: extensions.get::<ConnectInfo<SocketAddr>>().map(|it| it.0),
+        address: remote(extensions),
     }
+}
+
+/// The client's address, if the listener knows it.
+pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
+    extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(remote)| *remote)
 }
 
 /// What the JSON gateway passes on about the connection of its client.

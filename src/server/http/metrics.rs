@@ -17,7 +17,6 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tokio::sync::watch;
 
 use crate::{
     alarm::{Alarm, Alarms},
@@ -26,6 +25,7 @@ use crate::{
     node::{Freshness, Node, Space, Status, WatchCounts},
 };
 use base::{
+    sync::watch,
     telemetry::{Histogram, METERS},
     types::{Identity, MemberId, Revision, Version},
 };

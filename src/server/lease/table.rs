@@ -29,6 +29,18 @@ pub fn all(rows: &dyn Rows) -> Result<Vec<Lease>, Error> {
     Ok(leases)
 }
 
+/// At most `limit` keys that are attached to any lease, in the order of the leases.
+pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error> {
+    let (mut cursor, mut keys) = (rows.cursor(Table::LeaseKeys), Vec::new());
+    cursor.seek(&[])?;
+    while let Some((row_key, _)) = cursor.row().filter(|_| keys.len() < limit) {
+        let (_, key) = parse_lease_key(row_key).ok_or_else(|| Table::LeaseKeys.corrupt("key"))?;
+        keys.push(Bytes::copy_from_slice(key));
+        cursor.step()?;
+    }
+    Ok(keys)
+}
+
 /// Keys attached to a lease, sorted.
 pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     let mut cursor = rows.cursor_to(Table::LeaseKeys, End::OfPrefix(&lease_key(id)));

@@ -58,9 +58,16 @@ impl Path {
 /// Whether a transaction can be answered without going through the log. As in etcd, one with a
 /// nested transaction cannot.
 pub fn is_read_only(request: &TxnRequest) -> bool {
-    let is_range =
-        |operation: &RequestOp| matches!(operation.request, Some(Request::RequestRange(_)));
-    request.success.iter().chain(&request.failure).all(is_range)
+    is_serializable(request).is_some()
+}
+
+/// Whether a member's own state is enough to answer a transaction; `None` unless it is read-only.
+/// As in etcd it is if all ranges are serializable, also if there are only compares.
+pub fn is_serializable(request: &TxnRequest) -> Option<bool> {
+    request.success.iter().chain(&request.failure).try_fold(true, |all, it| match &it.request {
+        Some(Request::RequestRange(range)) => Some(all && range.serializable),
+        Some(_) | None => None,
+    })
 }
 
 /// Refuses an invalid range in a transaction before anything is done.

@@ -81,8 +81,9 @@ impl Admission {
             // There are no later steps, so the check in the view is early enough.
             return Ok(Permit { caller: Caller::default(), charge: None });
         }
-        let caller = self.admit_to_store(who, request).await?;
-        self.space.check_alarm(request.space()).await?;
+        let bytes = request.space();
+        let caller = self.admit_to_store(who, request, bytes).await?;
+        self.space.check_alarm(bytes).await?;
         match has_budgets {
             // Boxed, so that requests without budgets don't carry its state.
             true => Box::pin(self.admit_to_tenants(who, caller, request)).await,
@@ -96,19 +97,25 @@ impl Admission {
     /// # Errors
     /// There is no space for it.
     pub async fn check_invalid(&self, who: &Who, request: &impl Admissible) -> Result<(), Error> {
-        if request.space() == 0 {
+        let bytes = request.space();
+        if bytes == 0 {
             return Ok(());
         }
-        match self.admit_to_store(who, request).await {
+        match self.admit_to_store(who, request, bytes).await {
             Err(full @ Error::Rejected(Rejection::NoSpace)) => Err(full),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    async fn admit_to_store(&self, who: &Who, request: &impl Admissible) -> Result<Caller, Error> {
+    async fn admit_to_store(
+        &self,
+        who: &Who,
+        request: &impl Admissible,
+        bytes: u64,
+    ) -> Result<Caller, Error> {
         let freshness = request.checked_in_view().unwrap_or(Freshness::Linearizable);
         let caller = self.authorise(who, freshness, |judge| request.authorise(judge)).await?;
-        self.space.admit(request.space()).await?;
+        self.space.admit(bytes).await?;
         Ok(caller)
     }
 

@@ -20,7 +20,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, join_all},
 };
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 
 pub use joining::{Admits, ask_to_join};
 pub use overview::{Overview, Survey};
@@ -43,6 +43,7 @@ use base::{
         CareAnswer, CareAsked, CareStatusRequest, HistoryRequest, HistoryResponse, KeyVersion,
         Mark, MemberCare, ResolveRequest, care_asked::Question,
     },
+    sync::watch,
     types::{Identity, MemberId, Revision},
 };
 

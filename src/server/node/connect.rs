@@ -45,7 +45,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     time::Instant,
 };
 
@@ -74,6 +74,7 @@ use base::{
         connect::{ClustersAsked, ClustersResponse, clusters_asked::Order},
         peer::{NotLeader, reply::Reply, request::Request},
     },
+    sync::watch,
     types::Identity,
 };
 

@@ -12,10 +12,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout_at},
-};
+use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::jwt::{Error as JwtError, Files as JwtFiles, Jwt};
 pub use self::options::{Options, TokenKind};
@@ -40,6 +37,7 @@ use base::{
         command::{Authenticate, command::Operation},
         etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordRequest},
     },
+    sync::watch,
     types::{KeyRange, MemberId, Revision},
 };
 

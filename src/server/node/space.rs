@@ -15,10 +15,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{Semaphore, watch},
-    time::Instant,
-};
+use tokio::{sync::Semaphore, time::Instant};
 use tracing::{info, warn};
 
 use self::disk::{Disk, Room};
@@ -41,6 +38,7 @@ use base::{
         command::command::Operation,
         etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
     },
+    sync::watch,
     types::{Identity, Revision},
 };
 

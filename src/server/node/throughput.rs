@@ -24,8 +24,6 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use tokio::sync::watch;
-
 pub use charge::Charge;
 pub use lanes::Lane;
 pub use priced::{Method, Priced};
@@ -50,6 +48,7 @@ use base::{
         etcdserverpb::RangeRequest,
         throughput::{BudgetsSet, ThroughputResponse, UsageAsked, UsageReply},
     },
+    sync::watch,
     types::{Format, MemberId},
 };
 

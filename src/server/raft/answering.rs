@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture, stream::BoxStream};
-use tokio::sync::watch;
 
 use super::{
     Incoming,
@@ -15,6 +14,7 @@ use super::{
 use crate::cluster::{Members, Versions};
 use base::{
     proto::etcdserverpb::Member,
+    sync::watch,
     types::{ClusterId, MemberId},
 };
 

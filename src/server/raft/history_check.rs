@@ -17,10 +17,7 @@ use std::{
 
 use futures::future::join_all;
 use prost::Message;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tracing::error;
 
 use super::{
@@ -31,6 +28,7 @@ use super::{
 use base::{
     log::Meter,
     proto::peer::{History, ProcessStart, Reply, Request, reply, request},
+    sync::watch,
     types::{LogId, MemberId, Vote},
 };
 

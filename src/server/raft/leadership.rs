@@ -10,13 +10,10 @@ use std::{
 };
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{OpenMetrics, participants::Participants, runs::Runs};
-use base::types::MemberId;
+use base::{sync::watch, types::MemberId};
 
 /// The leader and the term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

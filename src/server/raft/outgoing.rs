@@ -20,7 +20,6 @@ use openraft::{
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use tokio::sync::watch;
 
 use self::agreement::{Ballot, Search, is_same};
 use super::{
@@ -36,6 +35,7 @@ use super::{
     },
 };
 use base::{
+    sync::watch,
     telemetry::{METERS, traces},
     types::{MemberId, Vote},
 };

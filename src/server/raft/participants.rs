@@ -6,10 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use tokio::sync::watch;
-
 use super::{OpenMetrics, type_config::OpenMembership};
-use base::types::MemberId;
+use base::{sync::watch, types::MemberId};
 
 /// Keeps the set of participants up to date.
 pub(crate) struct Participants {

@@ -33,7 +33,7 @@ use std::{
 use bytes::Bytes;
 use futures::Stream;
 use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot},
     time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -59,6 +59,7 @@ use super::{
 };
 use base::{
     network::{Listener, Network, PeerUrl, Tls},
+    sync::watch,
     telemetry::{METERS, PeerMeter},
     types::{ClusterId, MemberId},
 };

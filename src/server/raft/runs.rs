@@ -23,7 +23,7 @@ use std::{
 use openraft::{Config, async_runtime::watch::WatchReceiver};
 use rand::{Rng, rngs::StdRng};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     time::{MissedTickBehavior, interval, timeout},
 };
 use tokio_util::{
@@ -38,7 +38,7 @@ use super::{
     pictures::Pictures, runtime, traced::Traced,
 };
 use crate::settings::Settings;
-use base::types::MemberId;
+use base::{sync::watch, types::MemberId};
 
 /// How long an openraft that is to end may take to answer what it has been asked: as long as a slow
 /// disk takes. It is asked nothing new meanwhile, so not for long.

@@ -9,13 +9,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::Raft;
-use base::types::Vote;
+use base::{sync::watch, types::Vote};
 
 /// Heartbeats that may stay away in any case: a packet that was lost is sent again sooner.
 const HEARTBEATS_MIN: u32 = 4;

@@ -8,7 +8,6 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::{
@@ -36,6 +35,7 @@ use crate::{
 use base::{
     log::{self, Log, Writer},
     proto::peer::ProcessStart,
+    sync::watch,
     types::{MemberId, Version, Vote},
 };
 

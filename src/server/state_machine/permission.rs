@@ -27,6 +27,9 @@ use base::{
 /// the removed rows in it. Later ones go on to the next key: a user may have thousands of ranges.
 const BOUNDED_SEARCHES: usize = 4;
 
+/// Bounds the work that is done for a list of leases before its rate limit applies.
+const LEASED_KEYS_CHECKED: usize = 128;
+
 /// Checks the requests of one caller.
 #[derive(Clone, Copy)]
 pub struct Judge<'a> {
@@ -134,6 +137,12 @@ impl<'a> Judge<'a> {
             Some(Request::RequestTxn(txn)) => self.txn(txn),
             None => Ok(()),
         }
+    }
+
+    /// Checks that the caller may read the first [`LEASED_KEYS_CHECKED`] keys that have leases.
+    pub fn first_leased_keys(&self) -> Result<(), Denied> {
+        let keys = lease::table::first_attached(self.rows, LEASED_KEYS_CHECKED)?;
+        keys.iter().try_for_each(|key| self.keys(Access::Read, key, &Bytes::new()))
     }
 
     /// Checks every key that is attached to the lease; for root that is not necessary. Searches

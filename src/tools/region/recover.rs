@@ -91,7 +91,7 @@ async fn ask(
     channel: &Channel,
     accept_data_loss: bool,
 ) -> Result<RegionsForceRecoverResponse, Failure> {
-    let (user, password) = connection.login().unwrap_or_default();
+    let (user, password) = connection.login()?.unwrap_or_default();
     let (user, password) = (user.to_owned(), password.to_owned());
     let request = RegionsForceRecoverRequest { accept_data_loss, user, password };
     let answer = RegionsClient::new(channel.clone()).force_recover(request).await;

@@ -60,7 +60,7 @@ pub(super) struct Past<'a> {
 impl Cluster {
     pub(super) async fn reach(connection: &Connection) -> Result<Cluster, Failure> {
         let channel = connection.dial_any().await?;
-        let wire = Session::open(channel, connection.login()).await?;
+        let wire = Session::open(channel, connection.login()?).await?;
         let was = MaintenanceClient::new(wire.clone())
             .status(StatusRequest {})
             .await

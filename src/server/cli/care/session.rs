@@ -9,15 +9,15 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
-use tokio::sync::watch;
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{BoxError, Service, ServiceExt};
 
 use crate::source::LOGGED_OUT;
 use base::{
-    proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+    proto::etcdserverpb::AuthenticateRequest,
+    sync::watch,
     tool::{
-        client::of_status,
+        client::{authenticate, of_status},
         failure::{Failure, failed},
     },
 };
@@ -50,12 +50,8 @@ impl Session {
 
     async fn log_in(&self) -> Result<(), BoxError> {
         let Some(login) = self.login.as_deref() else { return Ok(()) };
-        let token = match AuthClient::new(self.channel.clone()).authenticate(login.clone()).await {
-            Err(status) if status.message().ends_with("authentication is not enabled") => None,
-            answer => Some(answer?.into_inner().token.parse()),
-        };
-        let token = token.transpose().map_err(|_| "the token is not valid text");
-        self.token.send_replace(token?);
+        let token = authenticate(self.channel.clone(), login.clone()).await?;
+        self.token.send_replace(token.map(HeaderValue::try_from).transpose()?);
         Ok(())
     }
 

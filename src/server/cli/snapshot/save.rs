@@ -107,9 +107,9 @@ async fn write(
 async fn connect(connection: &Connection) -> Result<Channel, Failure> {
     match connection.endpoints().as_slice() {
         [endpoint] => connection.dial(endpoint).await,
-        endpoints => Err(interrupted(format!(
+        _ => Err(interrupted(format!(
             "snapshot must be requested to one selected node, not multiple [{}]",
-            endpoints.join(" ")
+            connection.redacted_endpoints().join(" ")
         ))),
     }
 }

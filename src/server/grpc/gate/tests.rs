@@ -6,7 +6,6 @@ use axum::{Router, body::Body};
 use hyper::body::{Body as _, Bytes};
 use prometheus_client::registry::Registry;
 use prost::Message;
-use tokio::sync::watch;
 use tonic::{Code, service::Routes};
 use tonic_health::pb::HealthCheckRequest;
 use tower::ServiceExt;
@@ -21,6 +20,7 @@ use base::{
         LockRequest, LockResponse, UnlockRequest, UnlockResponse,
         lock_server::{self, LockServer},
     },
+    sync::watch,
     types::MemberId,
 };
 
@@ -205,7 +205,7 @@ async fn who_asks_for_a_leader_is_refused_without_one() {
         assert_eq!(edge.status(request).await, no_leader, "{path}");
     }
     assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok);
-    edge.leader.send(Some(MemberId(1))).unwrap();
+    edge.leader.send_replace(Some(MemberId(1)));
     assert_eq!(edge.status(with_header(call(CHECK, 0), "hasleader", b"true")).await.0, Code::Ok);
 }
 
@@ -214,7 +214,7 @@ async fn a_stream_that_asks_for_a_leader_ends_when_it_is_long_gone() {
     let edge = edge();
     let asking = edge.send(with_header(call(WATCH, 0), "hasleader", b"true")).await;
     let not_asking = edge.send(call(WATCH, 0)).await;
-    edge.leader.send(None).unwrap();
+    edge.leader.send_replace(None);
     let begun = tokio::time::Instant::now();
     assert_eq!(status(asking).await, code_and_text(Code::Unavailable, "etcdserver: no leader"));
     assert_eq!(begun.elapsed().as_secs(), 3);
@@ -241,7 +241,7 @@ async fn a_stop_ends_a_call_that_waits_for_others_and_the_loss_of_the_leader_doe
     let mut waiting = Box::pin(edge.status(request));
     let patience = Duration::from_secs(3600);
     assert!(tokio::time::timeout(patience, &mut waiting).await.is_err());
-    edge.leader.send(None).unwrap();
+    edge.leader.send_replace(None);
     assert!(tokio::time::timeout(patience, &mut waiting).await.is_err());
     edge.stopping.cancel();
     assert_eq!(waiting.await, code_and_text(Code::Unavailable, "etcdserver: server stopped"));

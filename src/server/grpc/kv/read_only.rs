@@ -2,23 +2,6 @@
 
 use base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op::Request};
 
-/// Whether this member's own state is enough to answer the transaction; `None` if it may change
-/// something.
-///
-/// As in etcd, a nested transaction counts as a change, and a transaction is served from this
-/// member's own state if all of its ranges are serializable, which is also true if it has none,
-/// even if it compares.
-pub(crate) fn is_serializable(txn: &TxnRequest) -> Option<bool> {
-    let ranges: Option<Vec<&RangeRequest>> =
-        txn.success.iter().chain(&txn.failure).map(range).collect();
-    Some(ranges?.iter().all(|range| range.serializable))
-}
-
-/// Whether the transaction is served from a view.
-pub(crate) fn is_read_only(txn: &TxnRequest) -> bool {
-    is_serializable(txn).is_some()
-}
-
 /// Whether the transaction reads only single keys.
 pub(super) fn is_short(txn: &TxnRequest) -> bool {
     ranges(txn).all(|range| range.range_end.is_empty())
@@ -40,6 +23,7 @@ fn range(operation: &RequestOp) -> Option<&RangeRequest> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mvcc::txn::is_serializable;
     use base::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest};
 
     fn get(key: &'static str, serializable: bool) -> Request {

@@ -112,7 +112,7 @@ async fn a_leader_found_is_a_leader_change_and_a_leader_lost_is_none() {
     let counting = metrics.count_leader_changes(receiver);
     let announcing = async move {
         for leader in [Some(1), None, Some(1), Some(2), None, Some(1)] {
-            sender.send(leader.map(MemberId)).unwrap();
+            sender.send_replace(leader.map(MemberId));
             tokio::task::yield_now().await;
         }
     };

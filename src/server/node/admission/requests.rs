@@ -2,14 +2,14 @@
 
 use crate::{
     auth::Access,
-    mvcc::txn::is_read_only,
+    mvcc::txn::is_serializable,
     node::{Freshness, Priced, space::cost},
     state_machine::{Denied, Judge, limits::Write},
 };
 use base::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, request_op::Request,
+    TxnRequest,
 };
 
 /// A request about keys or leases.
@@ -35,8 +35,8 @@ pub trait Admissible: Priced {
     }
 }
 
-fn freshness(is_serializable: bool) -> Freshness {
-    if is_serializable { Freshness::Any } else { Freshness::Linearizable }
+fn freshness(serializable: bool) -> Freshness {
+    if serializable { Freshness::Any } else { Freshness::Linearizable }
 }
 
 impl Admissible for RangeRequest {
@@ -75,12 +75,7 @@ impl Admissible for TxnRequest {
     }
 
     fn checked_in_view(&self) -> Option<Freshness> {
-        let is_serializable = |it: &RequestOp| match &it.request {
-            Some(Request::RequestRange(range)) => range.serializable,
-            Some(_) | None => false,
-        };
-        let mut operations = self.success.iter().chain(&self.failure);
-        is_read_only(self).then(|| freshness(operations.all(is_serializable)))
+        is_serializable(self).map(freshness)
     }
 
     fn space(&self) -> u64 {
@@ -134,9 +129,11 @@ impl Admissible for LeaseTimeToLiveRequest {
     }
 }
 
-/// The service checks the keys of the leases once it has the list.
+/// The caller must be allowed to read all keys that have leases. Checking all of them is as much
+/// work as the list, so the service does that once the request has been admitted.
 impl Admissible for LeaseLeasesRequest {
     fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
-        judge.user()
+        judge.user()?;
+        judge.first_leased_keys()
     }
 }

@@ -27,6 +27,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// more often would never have one.
 const FIRST_SCRUB_PART: u32 = 24;
 
+#[derive(Clone)]
 pub(super) struct Damage {
     pub(super) what: String,
     /// Otherwise it may be the others whose data is wrong.

@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 
 use super::Care;
 use crate::{
@@ -18,6 +18,7 @@ use base::{
         care::{KindSum, MemberCare},
         mark::now_ms,
     },
+    sync::watch,
     types::{KeyRange, Revision},
 };
 

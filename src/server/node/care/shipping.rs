@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_millis(500);
 const RETRY_AFTER_PANIC: Duration = Duration::from_secs(10);
 
 /// How far this leader has come.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Progress {
     /// `None` while this member does not lead.
     led_since: Option<Instant>,

@@ -49,7 +49,7 @@ impl Care {
                 raft.clock().confirm(&reading, is_confirmed);
                 confirmed = is_confirmed.then(|| (Instant::now(), steps));
                 let drifts = !is_confirmed && votes.contains(&Some(false));
-                match (self.0.clock_drifts.send_replace(drifts), drifts) {
+                match (*self.0.clock_drifts.send_replace(drifts), drifts) {
                     (false, true) => {
                         warn!("the clock of this member differs from those of the others")
                     }

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 
 use futures::future::join_all;
 use tokio::{
-    sync::{Mutex, watch},
+    sync::Mutex,
     time::{Instant, sleep, timeout},
 };
 use tracing::{info, warn};
@@ -23,6 +23,7 @@ use base::{
         command::command::Operation,
         connect::{self, ConnectionRemove, Mirror, Recognised, Stage, Standby, mirror::Change},
     },
+    sync::watch,
     types::Revision,
 };
 
@@ -69,7 +70,7 @@ impl Drop for Following<'_> {
 }
 
 /// What this leader has found out.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Progress {
     pub(super) trouble: String,
     /// The source's revision at the last looks, oldest first.

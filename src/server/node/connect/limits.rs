@@ -18,7 +18,7 @@ use base::proto::{connect::MirroredRevision, etcdserverpb::RangeRequest, mvccpb:
 const SCAN_WAIT: Duration = Duration::from_secs(120);
 
 /// What has been found so far.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Limits {
     pub(super) is_scanned: bool,
     /// Some keys that have had too large a value.

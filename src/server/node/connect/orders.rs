@@ -107,7 +107,7 @@ impl Posts {
         self.parts.proposer.command(set).await?;
         let observed = Instant::now() + FIRST_OBSERVED;
         let post = self.post(&report.name).ok_or(Rejection::Changed)?;
-        let name = post.report.send_replace(report).name;
+        let name = post.report.send_replace(report).name.clone();
         sleep_until(observed).await;
         self.list(&name, Vec::new()).await
     }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{OwnedRwLockReadGuard, RwLock, mpsc, watch},
+    sync::{OwnedRwLockReadGuard, RwLock, mpsc},
     time::{Instant, sleep, timeout_at},
 };
 
@@ -31,9 +31,12 @@ use crate::{
     source::{self, Link, Source},
     state_machine::Rejection,
 };
-use base::proto::{
-    connect::{self, Stage},
-    peer::{Passed, PassedReply},
+use base::{
+    proto::{
+        connect::{self, Stage},
+        peer::{Passed, PassedReply},
+    },
+    sync::watch,
 };
 
 /// Requests of one member that are at the source at once. Further ones wait.

@@ -8,10 +8,7 @@ use std::{
 };
 
 use futures::future::join3;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
@@ -28,6 +25,7 @@ use base::{
         connect::{self, ClusterReport, Connection, Connectivity},
         etcdserverpb::WatchResponse,
     },
+    sync::watch,
     telemetry::METERS,
 };
 

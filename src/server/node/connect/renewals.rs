@@ -33,7 +33,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const SECS_MAX: i64 = 1 << 33;
 
 /// What has been seen of the source's leases.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Renewals {
     /// The source's: a new leader extends all leases.
     term: u64,

@@ -8,7 +8,6 @@ mod verdict;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use self::verdict::{Hash, Verdict};
@@ -34,6 +33,7 @@ use base::{
         etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
         peer::{HashKv, HashKvReply, hash_kv_reply::Trouble},
     },
+    sync::watch,
     types::{Identity, MemberId, Revision},
 };
 

@@ -9,7 +9,6 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::{
@@ -21,6 +20,7 @@ use base::{
         command::{FormatSet, command::Operation},
         peer::{Versions, VersionsAsked},
     },
+    sync::watch,
     types::Format,
 };
 

@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::{
@@ -14,7 +13,7 @@ use crate::{
     },
     raft::Raft,
 };
-use base::types::MemberId;
+use base::{sync::watch, types::MemberId};
 
 /// How often the leader looks for leases when it knows of none that ends sooner. No lease is
 /// granted for so short a time.

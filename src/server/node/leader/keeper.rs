@@ -22,7 +22,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, timeout},
 };
 
@@ -40,6 +40,7 @@ use base::{
         command::command::Operation,
         etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
     },
+    sync::watch,
     telemetry::METERS,
     types::LeaseId,
 };

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{Mutex, MutexGuard, watch},
+    sync::{Mutex, MutexGuard},
     time::{Instant, timeout},
 };
 use tracing::{info, warn};
@@ -28,6 +28,7 @@ use base::{
         peer::{MemberSeen, RegionLeadReply, region_lead_reply::Outcome},
     },
     region::{self, Account, Fitness, Seen, Step},
+    sync::watch,
     types::MemberId,
 };
 

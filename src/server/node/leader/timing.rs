@@ -17,10 +17,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::{
@@ -37,6 +34,7 @@ use base::{
         command::{TimingSet, command::Operation},
         peer::{self, TimingAsked, TimingReply},
     },
+    sync::watch,
     telemetry::METERS,
     types::{MemberId, Timing},
 };

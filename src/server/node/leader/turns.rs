@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
 use crate::raft::{Leadership, Raft};
-use base::types::MemberId;
+use base::{sync::watch, types::MemberId};
 
 /// The turns of one job, and what it remembers between them. It forgets that when another member is
 /// found to lead, or none.

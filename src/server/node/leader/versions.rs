@@ -8,7 +8,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use crate::{
@@ -24,6 +23,7 @@ use base::{
         command::{ClusterVersionSet, DowngradeSet, command::Operation},
         peer::VersionsAsked,
     },
+    sync::watch,
     types::{Identity, Version},
 };
 

@@ -3,10 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
     node::{
@@ -17,6 +14,7 @@ use crate::{
 };
 use base::{
     proto::peer::{reply, request},
+    sync::watch,
     types::MemberId,
 };
 

@@ -7,8 +7,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use tokio::sync::watch;
-
 use crate::{
     cluster::{self, Members, Role},
     node::{
@@ -30,6 +28,7 @@ use base::{
         etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
         peer::MemberPromote,
     },
+    sync::watch,
     telemetry::METERS,
     types::{Identity, MemberId},
 };

@@ -13,7 +13,6 @@ use std::{
 };
 
 use futures::future::join_all;
-use tokio::sync::watch;
 use tracing::info;
 
 use crate::{
@@ -30,6 +29,7 @@ use base::{
         peer::LogAsked,
         region::{MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
     },
+    sync::watch,
     types::{LogId, MemberId},
 };
 

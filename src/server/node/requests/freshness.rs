@@ -14,8 +14,9 @@ use std::{
     time::Duration,
 };
 
+use base::sync::watch;
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, sleep_until},
 };
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{
-    sync::{Semaphore, mpsc, watch},
+    sync::{Semaphore, mpsc},
     time::{Instant, timeout_at},
 };
 use tracing::Instrument;
@@ -33,6 +33,7 @@ use crate::{
 };
 use base::{
     proto::command::{Command, command},
+    sync::watch,
     telemetry::{METERS, traces},
     types::{Format, MemberId, Revision, Timing},
 };

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
 use crate::{
     alarm::Alarms,
     cluster::{Labels, Members, Role, Versions},
@@ -11,7 +9,10 @@ use crate::{
     raft::{Leadership, Raft, Terms},
     storage::{Sizes, Storage},
 };
-use base::types::{ClusterId, Identity, MemberId, Timing};
+use base::{
+    sync::watch,
+    types::{ClusterId, Identity, MemberId, Timing},
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {

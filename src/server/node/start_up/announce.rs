@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 use tracing::{error, info};
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     state_machine::{Reply, View, account, budgets},
     storage::Storage,
 };
-use base::{proto::throughput::BudgetsSet, region::Account, types::Identity};
+use base::{proto::throughput::BudgetsSet, region::Account, sync::watch, types::Identity};
 
 /// Tells the parts of a member what the apply thread has done.
 pub(crate) struct Announcer {

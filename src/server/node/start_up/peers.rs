@@ -7,7 +7,6 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message;
-use tokio::sync::watch;
 
 use crate::{
     cluster::Members,
@@ -20,6 +19,7 @@ use crate::{
 };
 use base::{
     proto::peer,
+    sync::watch,
     types::{ClusterId, MemberId, Timing},
 };
 

@@ -6,7 +6,6 @@ mod opened;
 use std::sync::{Arc, OnceLock};
 
 use futures::{FutureExt, future::BoxFuture};
-use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{handles::Handles, opened::Opened};
@@ -40,6 +39,7 @@ use crate::{
 use base::{
     network::PeerUrl,
     proto::{etcdserverpb::Member, peer::ProcessStart},
+    sync::watch,
     types::Timing,
 };
 

@@ -2,8 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use tokio::sync::watch;
-
 use crate::{
     alarm::Alarms,
     cluster::Members,
@@ -20,7 +18,7 @@ use crate::{
     state_machine::{InForce, account, budgets},
     storage::{self, Storage},
 };
-use base::{proto::throughput::BudgetsSet, region::Account};
+use base::{proto::throughput::BudgetsSet, region::Account, sync::watch};
 
 /// What the apply thread keeps up to date about users.
 pub(crate) struct Authority {

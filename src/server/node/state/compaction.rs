@@ -14,10 +14,7 @@ use std::{
     time::SystemTime,
 };
 
-use tokio::{
-    sync::{Notify, watch},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
@@ -27,7 +24,7 @@ use crate::{
     state_machine::Compacted,
     storage::{Storage, ahead_if, off_thread},
 };
-use base::{telemetry::METERS, types::Revision};
+use base::{sync::watch, telemetry::METERS, types::Revision};
 
 /// Revisions in one batch where `--compaction-batch-limit` is not positive, as in etcd.
 const BATCH: usize = 1000;

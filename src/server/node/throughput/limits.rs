@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::Throughput;
 use crate::{
     connection::NamesKeys,
-    node::{Error, Freshness},
+    node::{Error, Freshness, leader::turns::while_leading},
     state_machine::{
         View, budgets,
         limits::{self, Write},
@@ -81,21 +81,17 @@ impl Throughput {
     /// Runs until Raft has ended.
     pub(super) async fn upgrade_limits(&self) {
         let parts = &self.0.parts;
-        let mut budgets = parts.budgets.clone();
-        while !parts.raft.is_stopped() {
-            let set = budgets.borrow_and_update().clone();
-            if self.are_limits_exact() {
-                if budgets.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            let leads = *parts.raft.leader().borrow() == Some(parts.own);
-            if leads && parts.formats.require(Format::LIMITS).await.is_ok() {
-                // A failure is retried.
-                let _ = self.set(BudgetsSet::clone(&set)).await;
-            }
+        let mut turns = while_leading::<()>(&parts.raft);
+        let due = async || {
+            // An idle leader needs no timer for this.
+            let _ = parts.budgets.clone().wait_for(|_| !self.are_limits_exact()).await;
             sleep(UPGRADE_INTERVAL).await;
+        };
+        while turns.when(due()).await.is_some() {
+            if !self.are_limits_exact() && parts.formats.require(Format::LIMITS).await.is_ok() {
+                // A failure is retried.
+                let _ = self.set(BudgetsSet::clone(&self.budgets())).await;
+            }
         }
     }
 

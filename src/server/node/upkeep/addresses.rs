@@ -7,12 +7,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
 use crate::{cluster::Members, node::members::question, raft::Raft};
 use base::{
     network::PeerUrl,
     proto::peer::{AddressesAsked, AddressesReply, MemberAddresses},
+    sync::watch,
     types::MemberId,
 };
 

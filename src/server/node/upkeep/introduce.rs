@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tokio::sync::watch;
 use tracing::{debug, warn};
 
 use crate::{
@@ -17,6 +16,7 @@ use base::{
         command::{Bootstrap, MemberPublish, command::Operation},
         etcdserverpb::Member,
     },
+    sync::watch,
     types::MemberId,
 };
 

@@ -8,10 +8,7 @@
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::{
@@ -26,6 +23,7 @@ use crate::{
 use base::{
     network::PeerUrl,
     proto::peer::{Arrived, ArrivedReply},
+    sync::watch,
     types::MemberId,
 };
 

@@ -13,7 +13,7 @@ use std::{
 
 use futures::Stream;
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     time::Instant,
 };
 use tracing::debug;
@@ -26,6 +26,7 @@ use super::{
     wire::{self, Wire, Writer, quarter, quarters},
 };
 use crate::raft::message::{AppendReply, AppendRequest, Message, Reply, Request};
+use base::sync::watch;
 
 /// Requests of one stream that have been sent and whose replies have not been taken. The other side
 /// has room for as many and closes a connection that sends more, so both must have the same number.

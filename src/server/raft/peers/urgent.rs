@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot},
     time::Instant,
 };
 use tracing::info;
@@ -19,7 +19,7 @@ use super::{
     wire::{self, Wire, Writer, quarter, quarters},
 };
 use crate::raft::message::{Message, Reply, Request};
-use base::telemetry::Histogram;
+use base::{sync::watch, telemetry::Histogram};
 
 /// Requests that wait for the connection. Callers beyond that wait within their own time limits.
 pub(super) const QUEUED_REQUESTS: usize = 1024;

@@ -4,7 +4,6 @@ use std::{convert::Infallible, future::poll_fn, time::Duration};
 
 use futures::{StreamExt, stream};
 use prometheus_client::{encoding::text, registry::Registry};
-use tokio::sync::watch;
 use tonic::{async_trait, service::Routes};
 use tower::ServiceExt;
 
@@ -14,10 +13,13 @@ use crate::{
     node::{Error, Serves},
     settings::Settings,
 };
-use base::proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-    kv_server::KvServer,
+use base::{
+    proto::etcdserverpb::{
+        CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse,
+        PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+        kv_server::KvServer,
+    },
+    sync::watch,
 };
 
 type Answered<T> = Result<tonic::Response<T>, Status>;

@@ -21,7 +21,6 @@ const PART_ATTEMPTS: usize = 8;
 impl Shipper<'_> {
     pub(super) async fn keep_checkpoints(&self) -> Infallible {
         let progress = &self.care.0.backup;
-        // Two statements: a second borrow beside the first deadlocks if a writer comes in between.
         let last = progress.borrow().checkpoint;
         let mut counted = progress.borrow().cost;
         let mut inherited = 0;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::{FutureExt, future::BoxFuture};
-use tokio::sync::watch;
 
 use crate::{
     node::{
@@ -32,6 +31,7 @@ use crate::{
     storage::Storage,
     watch::WatchHub,
 };
+use base::sync::watch;
 
 /// The handles of a member, with the work behind them.
 pub(super) struct Handles {
