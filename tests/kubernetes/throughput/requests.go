@@ -19,11 +19,11 @@ func spareTheCores() (end func()) {
 
 // value has so many random bytes, a multiple of 8.
 func value(length int) []byte {
-	bytes := make([]byte, length)
+	bytes := make([]byte, length+7)
 	for at := 0; at < length; at += 8 {
 		binary.LittleEndian.PutUint64(bytes[at:], rand.Uint64())
 	}
-	return bytes
+	return bytes[:length]
 }
 
 // failures counts the requests that have failed, and logs the first.
