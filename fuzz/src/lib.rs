@@ -16,6 +16,7 @@ mod source {
     pub(crate) mod grpc {
         pub(crate) mod deadline;
         pub(crate) mod gate;
+        pub(crate) mod http_header;
         pub(crate) mod method;
         pub(crate) mod readiness;
         pub(crate) mod refusal;

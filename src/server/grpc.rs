@@ -17,6 +17,7 @@ mod downgrade;
 mod election;
 mod gate;
 mod header;
+mod http_header;
 mod kv;
 mod lease;
 mod lock;

@@ -30,17 +30,23 @@ impl CallAdmission {
         request: &Request<impl Admissible>,
         validity: Result<(), Invalid>,
     ) -> Result<Permit, Status> {
+        if validity.is_ok()
+            && let Some(permit) = self.admission.admit_unpriced_read(request.get_ref())
+        {
+            return Ok(permit);
+        }
         let (who, message) = (who::of(request), request.get_ref());
         if let Err(invalid) = validity {
             Box::pin(self.admission.check_invalid(&who, message)).await?;
             return Err(invalid.into());
         }
+        if !self.admission.has_budgets() {
+            return Ok(self.admission.admit(&who, message).await?);
+        }
         tokio::select! {
             biased;
             permit = self.admission.admit(&who, message) => Ok(permit?),
-            () = self.stopping.cancelled(), if self.admission.has_budgets() => {
-                Err(Error::Stopped.into())
-            }
+            () = self.stopping.cancelled() => Err(Error::Stopped.into()),
         }
     }
 }

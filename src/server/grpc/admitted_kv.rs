@@ -40,10 +40,14 @@ impl Kv for AdmittedKv {
 
     async fn range(&self, request: Request<RangeRequest>) -> Outcome<RangeResponse> {
         let permit = self.calls.admit(&request, Ok(())).await?;
+        // The frequent calls box their priced path: a call's whole future is copied at its start.
+        if permit.charge.is_none() {
+            return self.kv.range(request).await;
+        }
         let items = priced(&permit, &request, |range, response: &Response<RangeResponse>| {
             vec![Item::of_range(range, Some(response.get_ref())), lacking(range, response, 0)]
         });
-        charged(permit, |_| self.kv.range(request), items).await
+        Box::pin(charged(permit, |_| self.kv.range(request), items)).await
     }
 
     /// Each message is paid for before the next is read. The headers are gone before the price is
@@ -63,10 +67,14 @@ impl Kv for AdmittedKv {
     async fn put(&self, request: Request<PutRequest>) -> Outcome<PutResponse> {
         let validity = validate::put(request.get_ref(), &self.kv.settings);
         let permit = self.calls.admit(&request, validity).await?;
+        if permit.charge.is_none() {
+            return self.kv.put(&permit, request).await;
+        }
         let items = priced(&permit, &request, |put, response: &Response<PutResponse>| {
             vec![Item::of_put(put, &[], Some(response.get_ref()))]
         });
-        charged(permit, |permit| async move { self.kv.put(&permit, request).await }, items).await
+        let call = |permit| async move { self.kv.put(&permit, request).await };
+        Box::pin(charged(permit, call, items)).await
     }
 
     async fn delete_range(
@@ -118,6 +126,9 @@ impl AdmittedKv {
         permit: Permit,
         request: Request<TxnRequest>,
     ) -> Outcome<TxnResponse> {
+        if permit.charge.is_none() {
+            return self.kv.txn(&permit, request).await;
+        }
         let items = priced(&permit, &request, |txn, response: &Response<TxnResponse>| {
             let mut items = price::txn(txn, Some(response.get_ref()));
             let branch = if response.get_ref().succeeded { &txn.success } else { &txn.failure };
@@ -128,7 +139,8 @@ impl AdmittedKv {
             }
             items
         });
-        charged(permit, |permit| async move { self.kv.txn(&permit, request).await }, items).await
+        let call = |permit| async move { self.kv.txn(&permit, request).await };
+        Box::pin(charged(permit, call, items)).await
     }
 }
 

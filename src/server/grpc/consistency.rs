@@ -138,8 +138,8 @@ impl Asked {
             let view = reader.view(self.freshness).await?;
             return Ok(Fresh { view, staleness: None });
         }
-        let patience = self.reach_floor(reader).await?;
-        reader.fresh_view(self.freshness, patience).await
+        Box::pin(async { reader.fresh_view(self.freshness, self.reach_floor(reader).await?).await })
+            .await
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName};
+use http::HeaderMap;
 
-static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+use crate::grpc::http_header;
 
 /// The time in `grpc-timeout`. `None` if it is missing or invalid.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get(&TIMEOUT)?.to_str().ok()?;
+    let text = http_header::find(headers, "grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u64 = number.parse().ok()?;
     Some(match unit {

@@ -5,7 +5,7 @@ mod outside;
 pub(crate) mod parts;
 mod read_only;
 
-use std::{sync::Arc, time::Instant};
+use std::{pin::pin, sync::Arc, time::Instant};
 
 use futures::FutureExt;
 use tonic::{Request, Response, Status};
@@ -72,8 +72,8 @@ impl Kv {
             return Box::pin(self.range_there(&who, range)).await;
         }
         let span = spans::of_range("range", &range);
-        let read = self.read(&who, range, &asked, parts::read_range).instrument(span);
-        let (mut read, facts) = read.await?;
+        let read = pin!(self.read(&who, range, &asked, parts::read_range));
+        let (mut read, facts) = read.instrument(span).await?;
         self.header.fill_read(&mut read.response.header);
         let mut answer = read.answer(|| self.views())?;
         self.levels.tell(&asked, facts, answer.metadata_mut());

@@ -6,6 +6,7 @@ use http::HeaderMap;
 
 use crate::{
     grpc::{
+        http_header,
         method::{Learner, Method},
         refusal::Refusal,
         require_leader::{self, Leadership},
@@ -31,7 +32,7 @@ impl Readiness {
         if !is_served {
             self.voter_only()?;
         }
-        let version = headers.get("client-api-version");
+        let version = http_header::find(headers, "client-api-version");
         if version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err()) {
             return Err(Refusal::ClientApiVersion);
         }

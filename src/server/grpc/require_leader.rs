@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 use http::HeaderMap;
 use tokio::time::timeout;
 
+use crate::grpc::http_header;
 use base::{sync::watch, types::MemberId};
 
 /// Election timeouts for which a stream outlives its leader. A new election takes about one, and
@@ -52,7 +53,7 @@ impl Leadership {
 
 /// Whether the client asks for a leader.
 pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
+    http_header::find(headers, "hasleader").is_some_and(|value| value == "true")
 }
 
 #[cfg(test)]

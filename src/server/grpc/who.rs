@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::extract::ConnectInfo;
 use http::{Extensions, HeaderMap};
 
-use crate::node::Who;
+use crate::{grpc::http_header, node::Who};
 
 /// The name in a client's certificate, which was verified when it connected. It is in the
 /// extensions of each request on the connection.
@@ -25,10 +25,10 @@ const GATEWAY: &str = "grpcgateway-accept";
 
 /// The caller of an HTTP request.
 pub(crate) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Who {
-    let token = TOKEN.into_iter().find_map(|name| headers.get(name));
+    let token = TOKEN.into_iter().find_map(|name| http_header::find(headers, name));
     let token = token.map(|value| String::from_utf8_lossy(value.as_bytes()));
     let token = token.map(|text| text.strip_prefix("Bearer ").unwrap_or(&text).to_owned());
-    let by_gateway = headers.contains_key(GATEWAY);
+    let by_gateway = http_header::find(headers, GATEWAY).is_some();
     let name = extensions.get::<CommonName>().map(|it| &it.0);
     Who {
         token,

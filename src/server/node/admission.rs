@@ -76,19 +76,23 @@ impl Admission {
     /// # Errors
     /// The refusal of the first step that has one. Nothing of the request has happened.
     pub async fn admit(&self, who: &Who, request: &impl Admissible) -> Result<Permit, Error> {
-        let has_budgets = self.has_budgets();
-        if !has_budgets && request.checked_in_view().is_some() {
-            // There are no later steps, so the check in the view is early enough.
-            return Ok(Permit { caller: Caller::default(), charge: None });
+        if let Some(permit) = self.admit_unpriced_read(request) {
+            return Ok(permit);
         }
         let bytes = request.space();
         let caller = self.admit_to_store(who, request, bytes).await?;
         self.space.check_alarm(bytes).await?;
-        match has_budgets {
+        match self.has_budgets() {
             // Boxed, so that requests without budgets don't carry its state.
             true => Box::pin(self.admit_to_tenants(who, caller, request)).await,
             false => Ok(Permit { caller, charge: None }),
         }
+    }
+
+    /// Without budgets a read has no steps 3 and 4, so the check in its view is early enough.
+    pub fn admit_unpriced_read(&self, request: &impl Admissible) -> Option<Permit> {
+        (request.checked_in_view().is_some() && !self.has_budgets())
+            .then(|| Permit { caller: Caller::default(), charge: None })
     }
 
     /// For an invalid request. etcd checks the quota before the request, so a lack of space is

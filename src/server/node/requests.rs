@@ -6,6 +6,7 @@ pub(crate) mod handing;
 pub(crate) mod leases;
 pub(crate) mod operation;
 pub(crate) mod propose;
+mod queue;
 pub(crate) mod read;
 pub(crate) mod replies;
 pub(crate) mod rounds;

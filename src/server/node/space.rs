@@ -133,10 +133,10 @@ impl Space {
         if cost == 0 || self.has_room(cost) {
             return Ok(());
         }
-        if !self.is_alarmed() && self.reclaim_compacted().await && self.has_room(cost) {
+        if !self.is_alarmed() && Box::pin(self.reclaim_compacted()).await && self.has_room(cost) {
             return Ok(());
         }
-        self.raise().await;
+        Box::pin(self.raise()).await;
         Err(Error::Rejected(Rejection::NoSpace))
     }
 
@@ -153,7 +153,7 @@ impl Space {
         if !refused {
             return Ok(());
         }
-        match self.0.reader.view(Freshness::Linearizable).await {
+        match Box::pin(self.0.reader.view(Freshness::Linearizable)).await {
             Ok(view) if view.alarms()?.has(Kind::NO_SPACE) => {
                 Err(Error::Rejected(Rejection::NoSpace))
             }

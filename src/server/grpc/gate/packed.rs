@@ -15,6 +15,7 @@ use hyper::body::{Body as HttpBody, Bytes, Frame};
 use tonic::Status;
 
 use super::{Refusal, frames::PREFIX};
+use crate::grpc::http_header;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
@@ -31,7 +32,7 @@ pub(super) enum Encoding {
 
 impl Encoding {
     pub(super) fn of(headers: &HeaderMap) -> Result<Encoding, Refusal> {
-        match headers.get(&ENCODING).map(HeaderValue::as_bytes) {
+        match http_header::find(headers, ENCODING.as_str()).map(HeaderValue::as_bytes) {
             None | Some(b"" | b"identity") => Ok(Encoding::Plain),
             Some(b"gzip") => Ok(Encoding::Gzip),
             Some(other) => {

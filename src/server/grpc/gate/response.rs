@@ -13,7 +13,7 @@ use hyper::body::{Body as HttpBody, Bytes, Frame, SizeHint};
 use tonic::{Code, Status};
 
 use super::{EndOfCall, Gate, Refusal, frames::Frames};
-use crate::grpc::{aside, kv::parts, method};
+use crate::grpc::{aside, http_header, kv::parts, method};
 
 /// A call under way. However it ends, it is counted as handled exactly once.
 pub(super) struct Call {
@@ -27,7 +27,7 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn start(gate: Arc<Gate>, position: usize, headers: &HeaderMap) -> Call {
         let is_stream = method::ALL[position].kind.is_stream();
-        gate.metrics.clients.count(headers.get("client-api-version"), is_stream);
+        gate.metrics.clients.count(http_header::find(headers, "client-api-version"), is_stream);
         let method = gate.metrics.method(position);
         method.started.inc();
         let begun = method.begin();
@@ -48,7 +48,7 @@ impl Call {
 }
 
 fn code(headers: &HeaderMap) -> Option<Code> {
-    headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
+    http_header::find(headers, "grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }
 
 impl Drop for Call {

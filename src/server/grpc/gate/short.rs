@@ -6,7 +6,7 @@
 
 use std::{
     collections::VecDeque,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, Waker},
 };
@@ -121,7 +121,7 @@ impl ShortWay {
         let answer = service(tonic::Request::from_parts(metadata, parts.extensions, asked));
         Ok(Box::pin(async move {
             let answered =
-                async { answer.await.and_then(encoded).unwrap_or_else(Status::into_http) };
+                pin!(async { answer.await.and_then(encoded).unwrap_or_else(Status::into_http) });
             call.answer(until(&mut end, answered).await, None)
         }))
     }

@@ -2,6 +2,7 @@
 //! decide differently is decided here.
 
 use std::{
+    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -15,6 +16,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
+use super::queue::enqueue;
 use crate::{
     cluster::Members,
     node::{
@@ -103,7 +105,7 @@ impl Proposer {
             operation: Some(operation),
             ..Default::default()
         };
-        let applied = self.apply(command).instrument(span).await?;
+        let applied = pin!(self.apply(command)).instrument(span).await?;
         for (key, done) in &applied.work {
             work::note(key, done.replicated(self.0.members.borrow().rows.len() as u64));
         }
@@ -190,17 +192,14 @@ impl Proposer {
             let mut waiter = self.0.replies.wait(id);
             let proposal = Proposal { id, command: command.clone(), trace };
             let leader = self.0.leader.now();
-            timeout_at(deadline, self.0.queue.send(proposal))
-                .await
-                .map_err(|_| Error::Timeout)?
-                .map_err(|_| Error::Stopped)?;
+            enqueue(&self.0.queue, proposal, deadline).await?;
             match timeout_at(deadline, waiter.fate()).await {
                 Ok(Fate::Applied(applied)) => return Ok(*applied),
                 Ok(Fate::Unknown) => return Err(Error::TimeoutLeaderFail),
                 Ok(Fate::Overloaded) => return Err(Error::TooManyRequests),
                 Ok(Fate::ConnectionLost) => return Err(Error::TimeoutConnectionLost),
                 Ok(Fate::NotProposed) if self.0.raft.is_stopped() => return Err(Error::Stopped),
-                Ok(Fate::NotProposed) => self.leader_other_than(leader, deadline).await?,
+                Ok(Fate::NotProposed) => Box::pin(self.leader_other_than(leader, deadline)).await?,
                 Err(_) => {
                     return Err(match waiter.doubt() {
                         Some(Doubt::LeaderDeposed) => Error::TimeoutLeaderFail,

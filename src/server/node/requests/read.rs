@@ -2,7 +2,7 @@
 //! leader for a read index and then waits until this member has applied that far. A bounded one
 //! does so only if this member does not know that it is fresh enough.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use tokio::{
@@ -11,6 +11,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
+use super::queue::enqueue;
 use crate::{
     mvcc::HashKv,
     node::{
@@ -138,9 +139,9 @@ impl Reader {
         };
         match freshness {
             Freshness::Linearizable => self.catch_up(Instant::now() + timeout()).await,
-            Freshness::Within(bound) => self.catch_up_within(bound, timeout()).await,
+            Freshness::Within(bound) => Box::pin(self.catch_up_within(bound, timeout())).await,
             Freshness::AtLeast(revision) => {
-                self.catch_up_to(revision, Instant::now() + timeout()).await
+                Box::pin(self.catch_up_to(revision, Instant::now() + timeout())).await
             }
             Freshness::Any => Ok(()),
         }
@@ -180,9 +181,8 @@ impl Reader {
 
     /// Returns once this member has applied everything that was acknowledged before the call.
     async fn catch_up(&self, deadline: Instant) -> Result<(), Error> {
-        let read_index = self.read_index(deadline);
-        let index = read_index.instrument(traces::part("read_index")).await?;
-        timeout_at(deadline, self.raft.applied().wait(index))
+        let index = pin!(self.read_index(deadline)).instrument(traces::part("read_index")).await?;
+        pin!(timeout_at(deadline, self.raft.applied().wait(index)))
             .instrument(traces::part("wait_applied"))
             .await
             .map_err(|_| Error::Timeout)?
@@ -244,15 +244,12 @@ impl Reader {
         loop {
             let (sender, answer) = oneshot::channel();
             let waiting = Waiting { answer: sender, trace: traces::current() };
-            timeout_at(deadline, self.rounds.send(waiting))
-                .await
-                .map_err(|_| Error::Timeout)?
-                .map_err(|_| Error::Stopped)?;
+            enqueue(&self.rounds, waiting, deadline).await?;
             match timeout_at(deadline, answer).await {
                 Err(_) => return Err(Error::Timeout),
                 Ok(Err(_)) => return Err(Error::Stopped),
                 Ok(Ok(Ok(index))) => return Ok(index),
-                Ok(Ok(Err(_))) => again.wait().await?,
+                Ok(Ok(Err(_))) => Box::pin(again.wait()).await?,
             }
         }
     }
