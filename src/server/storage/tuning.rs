@@ -93,6 +93,8 @@ impl Tuning {
             |key| tables::of_all_versions(key).unwrap_or(key),
             Some(is_version),
         ));
+        // About ten bits for each key of a full memtable. Lookups of other keys then skip it.
+        options.set_memtable_prefix_bloom_ratio(0.01);
         // The first levels are rewritten soon, so compressing them costs more than it saves.
         let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
         options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
@@ -206,6 +208,18 @@ mod tests {
             assert_eq!(search(&db, &key(number, 9)).is_some(), is_stored);
             let bytes = read.metric(PerfMetric::BlockReadByte);
             assert!((1..32 << 10).contains(&bytes), "{bytes} for {number}");
+        }
+    }
+
+    #[test]
+    fn a_lookup_skips_the_memtable_unless_it_has_the_key() {
+        let (db, mut read) = (filled(), PerfContext::default());
+        db.put(key(2, 7), []).unwrap();
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        for (number, found, skips) in [(2, Some(7), 0), (3, None, 1), (4, Some(5), 1)] {
+            read.reset();
+            assert_eq!(search(&db, &key(number, 9)), found.map(|main| key(number, main)));
+            assert_eq!(read.metric(PerfMetric::BloomMemtableMissCount), skips, "{number}");
         }
     }
 
