@@ -35,7 +35,8 @@ use crate::{
     node::Serves,
     settings::Settings,
 };
-use base::{proto::{
+use base::{
+    proto::{
         care::{CareStatusRequest, HistoryRequest, MomentRequest, ResolveRequest},
         command::{Command, command::Operation},
         connect::{
@@ -58,7 +59,9 @@ use base::{proto::{
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},
     },
-    types::MemberId, sync::watch};
+    sync::watch,
+    types::MemberId,
+};
 
 /// In the second byte of an input: what follows is one message, not a body.
 pub(crate) const ONE_MESSAGE: u8 = 0x80;
