@@ -81,7 +81,7 @@ func switchAndCompare(ctx context.Context, s *sides, t *traffic) (noticed, error
 // pauses prints the rows of the longest times without a write.
 func (s *sides) pauses(title string, longest [2]time.Duration) {
 	for at, name := range []string{"cutovers", "rollbacks"} {
-		row(fmt.Sprintf("%s without a write in %d %s", title, s.switches, name), longest[at], "<", 1, "s")
+		row(fmt.Sprintf("%s without a write in %d %s", title, s.switches, name), longest[at], "<", 0.5, "s")
 	}
 }
 
