@@ -7,17 +7,15 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{Error, Live, View, history, index};
-use crate::storage::{
-    Caching,
-    tables::{self, Table},
-};
+use crate::storage::tables::{self, Table};
 use base::{
     proto::care::KindSum,
     types::{KINDS_MAX, Revision, SubRevision, kind_of},
 };
 
-/// Values that are read together.
-const BATCH: usize = 32;
+/// Keys whose values are read together, in the order in which they are stored. Their revisions take
+/// 8 MiB. In key order, each value would cost a file block.
+const BATCH_KEYS: usize = 1 << 19;
 
 #[derive(Default)]
 struct Sums(BTreeMap<Bytes, KindSum>);
@@ -51,22 +49,30 @@ impl View {
     /// # Errors
     /// The revision can't be read.
     pub fn digest_of_keys(&self, revision: i64) -> Result<Vec<KindSum>, Error> {
+        self.digest_in_batches(revision, BATCH_KEYS)
+    }
+
+    fn digest_in_batches(&self, revision: i64, batch_keys: usize) -> Result<Vec<KindSum>, Error> {
         let mut live = Live::over_all(&self.snapshot, self.head.readable(revision)?)?;
-        let (mut sums, mut batch) = (Sums::default(), Vec::with_capacity(BATCH));
+        let (mut sums, mut batch) = (Sums::default(), Vec::new());
         loop {
-            while batch.len() < BATCH
+            while batch.len() < batch_keys
                 && let Some(version) = live.step()?
             {
+                // Members of all releases must list the same kinds: the first in key order.
+                sums.update(&live.key()?, |_| ());
                 batch.push(version.at);
             }
-            for kv in index::read_all(&batch, &self.snapshot, Caching::Spare)? {
+            batch.sort_unstable();
+            for kv in index::read_sorted(&batch, &self.snapshot) {
+                let kv = kv?;
                 sums.add(
                     &kv.key,
                     kv.key.len() + kv.value.len(),
                     crc32c::crc32c(&kv.encode_to_vec()),
                 );
             }
-            if batch.len() < BATCH {
+            if batch.len() < batch_keys {
                 return Ok(sums.list());
             }
             batch.clear();
@@ -76,6 +82,14 @@ impl View {
 
 impl Sums {
     fn add(&mut self, key: &[u8], bytes: usize, checksum: u32) {
+        self.update(key, |sum| {
+            (sum.count, sum.bytes) = (sum.count + 1, sum.bytes + bytes as u64);
+            sum.digest = sum.digest.wrapping_add(checksum.into());
+        });
+    }
+
+    /// Changes the sum that a key counts in, which is created if necessary.
+    fn update(&mut self, key: &[u8], change: impl FnOnce(&mut KindSum)) {
         let kind = Some(kind_of(key))
             .filter(|kind| self.0.len() < KINDS_MAX || self.0.contains_key(*kind));
         let kind = kind.unwrap_or_default();
@@ -83,11 +97,41 @@ impl Sums {
             Some(sum) => sum,
             None => self.0.entry(Bytes::copy_from_slice(kind)).or_default(),
         };
-        (sum.count, sum.bytes) = (sum.count + 1, sum.bytes + bytes as u64);
-        sum.digest = sum.digest.wrapping_add(checksum.into());
+        change(sum);
     }
 
     fn list(self) -> Vec<KindSum> {
         self.0.into_iter().map(|(prefix, sum)| KindSum { prefix, ..sum }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::tests::Store;
+    use base::proto::etcdserverpb::RangeRequest;
+
+    #[test]
+    fn digest_of_keys_equals_the_sums_in_key_order_for_any_batch_size() {
+        let (mut store, kinds) = (Store::of("plain=1 gone/a=1 -gone/a"), KINDS_MAX + 50);
+        for n in 0..3 * kinds {
+            store.write(&format!("{0:03}/a={n},{0:03}/{n}=", n * 101 % kinds));
+            (0..n % 9).for_each(|version| store.write(&format!("hot/a={version}")));
+        }
+        let view = View::new(store.storage.snapshot()).unwrap();
+        for revision in [view.revision().get() / 2, view.revision().get()] {
+            let (key, range_end) = ("\0".into(), "\0".into());
+            let all = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
+            let mut sums = Sums::default();
+            for kv in view.range(&all).unwrap().kvs {
+                let checksum = crc32c::crc32c(&kv.encode_to_vec());
+                sums.add(&kv.key, kv.key.len() + kv.value.len(), checksum);
+            }
+            let expected = sums.list();
+            assert_eq!(expected.len(), KINDS_MAX + 1);
+            for batch_keys in [1, 300, BATCH_KEYS] {
+                assert_eq!(view.digest_in_batches(revision, batch_keys).unwrap(), expected);
+            }
+        }
     }
 }

@@ -101,6 +101,20 @@ pub(super) fn read_within(
     Ok(Some(kvs))
 }
 
+/// Reads changes that are sorted by revision, one at a time and without filling the cache. One
+/// iterator serves them all, so each file block is read once.
+pub(super) fn read_sorted(
+    changes: &[SubRevision],
+    rows: &dyn Rows,
+) -> impl Iterator<Item = Result<KeyValue, Error>> {
+    let (mut lookups, mut last) = (rows.lookups(Table::Revisions, Caching::Spare), None);
+    changes.iter().map(move |&at| {
+        let is_near = last.replace(at).is_some_and(|last| rows_apart(last, at) <= NEAR_CHANGES);
+        let neighbours = if is_near { Neighbours::Precede } else { Neighbours::Follow };
+        decode_change(at, lookups.get(&tables::revision_key(at), neighbours)?)
+    })
+}
+
 /// A guess at how far two changes are apart: a transaction has a row for each of its keys.
 fn rows_apart(earlier: SubRevision, later: SubRevision) -> i64 {
     match later.main.get() - earlier.main.get() {
