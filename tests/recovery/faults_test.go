@@ -106,6 +106,10 @@ func (w *world) correctClocks() {
 func (w *world) corruptMember() {
 	w.disconnect()
 	m := w.victim(w.stores)
+	// It must not replay the put of an earlier such step, or it is outvoted and stops before it can lead. So it
+	// catches up, and a graceful stop flushes its state.
+	w.call(m.URL, func(ctx context.Context, c *clientv3.Client) { must(c.Get(ctx, "/corrupt/")) })
+	m.Process.Stop()
 	sound := m.Environment
 	m.Environment = append(slices.Clone(sound), "FAILPOINTS=value-changed=return;"+w.failpoints)
 	w.restart(m)
