@@ -108,7 +108,7 @@ impl Sums {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::tests::Store;
+    use crate::mvcc::tests::{Store, everything};
     use base::proto::etcdserverpb::RangeRequest;
 
     #[test]
@@ -118,10 +118,9 @@ mod tests {
             store.write(&format!("{0:03}/a={n},{0:03}/{n}=", n * 101 % kinds));
             (0..n % 9).for_each(|version| store.write(&format!("hot/a={version}")));
         }
-        let view = View::new(store.storage.snapshot()).unwrap();
+        let view = store.view();
         for revision in [view.revision().get() / 2, view.revision().get()] {
-            let (key, range_end) = ("\0".into(), "\0".into());
-            let all = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
+            let all = RangeRequest { revision, ..everything() };
             let mut sums = Sums::default();
             for kv in view.range(&all).unwrap().kvs {
                 let checksum = crc32c::crc32c(&kv.encode_to_vec());

@@ -69,7 +69,7 @@ impl Store {
         compaction::finish(&self.storage).unwrap();
     }
 
-    fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         View::new(self.storage.snapshot()).unwrap()
     }
 
@@ -101,7 +101,7 @@ impl Store {
     }
 }
 
-fn everything() -> RangeRequest {
+pub(super) fn everything() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
