@@ -14,12 +14,12 @@ use layers::{ALL, FLOORS, LAYERS, LOWER};
 /// Modules that every member must run to the same bytes.
 const DETERMINISTIC: &[&str] = &[
     "types",
-    "cluster",
+    "membership",
     "lease",
     "mvcc",
     "auth",
     "alarm",
-    "connection",
+    "migration",
     "region",
     "state_machine",
 ];

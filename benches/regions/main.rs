@@ -7,11 +7,11 @@
 #![expect(clippy::print_stdout, reason = "its tables are for people at a terminal")]
 
 mod cluster;
+mod diagram;
 mod drill;
 mod faults;
 mod gaps;
 mod members;
-mod picture;
 mod reads;
 mod report;
 mod results;
@@ -146,7 +146,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut stop = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let work = async {
         match arguments.picture {
-            true => picture::make(&extent).await,
+            true => diagram::make(&extent).await,
             false => measure(&arguments.rows, &extent, &results).await,
         }
     };

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 
-use crate::{connection::Connection, load, stage::Run};
+use crate::{connection::Connection, load, testbed::Run};
 use base::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
     RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,

@@ -4,12 +4,12 @@
 #![expect(clippy::print_stdout, reason = "its tables are for people at a terminal")]
 
 mod connection;
-mod figure;
 mod keys;
 mod load;
+mod measurement;
 mod results;
 mod rows;
-mod stage;
+mod testbed;
 mod usage;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -19,12 +19,12 @@ use clap::Parser;
 use tokio::time::timeout;
 
 use crate::{
-    figure::Line,
     results::Measured,
     rows::{Length, ROWS, Row},
-    stage::{Cores, Size, Stage},
     usage::Ticks,
 };
+use measurement::Line;
+use testbed::{Cores, Size, Stage};
 use testkit::machine;
 
 /// The C library's takes a fifth of the generator's time, which members lack on shared cores.

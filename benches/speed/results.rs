@@ -7,7 +7,7 @@ use orrery_plot::{Axis, Bars, Entry, Group, PALETTE, Scale, Swatch};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    figure::{Line, Target, Unit, middle},
+    measurement::{Line, Target, Unit, middle},
     rows::{ROWS, Row},
 };
 use testkit::statistics::quantile;

@@ -2,10 +2,10 @@
 
 mod benchmark;
 mod disk;
+mod kubernetes;
 mod lists;
 mod neighbours;
 mod requests;
-mod scenes;
 mod sizes;
 mod streams;
 
@@ -15,7 +15,7 @@ use clap::{
 };
 use futures::future::LocalBoxFuture;
 
-use crate::{figure::Figure, stage::Stage};
+use crate::{measurement::Figure, testbed::Stage};
 use testkit::members::Setup;
 
 /// What one turn of one server gives.
@@ -225,7 +225,7 @@ pub(crate) const ROWS: &[Row] = &[
                 has published 13,000 a second, on Spanner",
         length: Length::Hours,
         is_compared: true,
-        measure: |stage| Box::pin(scenes::heartbeat(stage)),
+        measure: |stage| Box::pin(kubernetes::heartbeat(stage)),
     },
     Row {
         name: "cliff",
@@ -234,7 +234,7 @@ pub(crate) const ROWS: &[Row] = &[
                 203,000 such pods filled EKS, which then refused even deletions",
         length: Length::Hours,
         is_compared: true,
-        measure: |stage| Box::pin(scenes::cliff(stage)),
+        measure: |stage| Box::pin(kubernetes::cliff(stage)),
     },
     Row {
         name: "api-server",
@@ -242,6 +242,6 @@ pub(crate) const ROWS: &[Row] = &[
                 EKS has published an objective of 30 s for a list and 1 s for a write",
         length: Length::Hours,
         is_compared: true,
-        measure: |stage| Box::pin(scenes::api_server(stage)),
+        measure: |stage| Box::pin(kubernetes::api_server(stage)),
     },
 ];

@@ -8,24 +8,24 @@ mod source {
     pub(crate) mod raft {
         pub(crate) mod frame;
         pub(crate) mod message;
-        pub(crate) mod peers {
+        pub(crate) mod transport {
             pub(crate) mod handshake;
         }
     }
 
     pub(crate) mod grpc {
+        pub(crate) mod credentials;
         pub(crate) mod deadline;
-        pub(crate) mod gate;
+        pub(crate) mod error;
         pub(crate) mod http_header;
+        pub(crate) mod interceptor;
         pub(crate) mod method;
         pub(crate) mod readiness;
-        pub(crate) mod refusal;
         pub(crate) mod require_leader;
         pub(crate) mod validate;
-        pub(crate) mod who;
 
         pub(crate) use crate::stand_in::{
-            ListenerDefault, aside, kv, metrics::Metrics, stats, status,
+            ListenerDefault, kv, metrics::Metrics, offload, stats, status,
         };
     }
 

@@ -15,7 +15,7 @@ use crate::{
             AppendReply, AppendRequest, Failed, Message, Reply, Request, SnapshotEnd, SnapshotPart,
             SnapshotReply, SnapshotStart, TransferReply, TransferRequest, VoteReply, VoteRequest,
         },
-        peers::handshake::{Answer, Hello, Lane, Refusal},
+        transport::handshake::{Answer, Hello, Lane, Refusal},
     },
     targets::{
         frame::side,

@@ -51,13 +51,13 @@ pub(crate) mod kv {
     pub(crate) type Messages = futures::stream::Empty<Result<RangeStreamResponse, tonic::Status>>;
 
     /// No response lacks keys.
-    pub(crate) mod parts {
+    pub(crate) mod large_response {
         pub(crate) use std::convert::identity as completed;
     }
 }
 
 /// Answers are encoded where they are.
-pub(crate) mod aside {
+pub(crate) mod offload {
     pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
         response
     }
@@ -118,7 +118,7 @@ pub(crate) mod status {
     use tonic::{Code, Status};
 
     use crate::{
-        grpc::{refusal::Refusal, validate::Invalid},
+        grpc::{error::Refusal, validate::Invalid},
         node,
     };
 

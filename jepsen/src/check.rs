@@ -1,18 +1,18 @@
 //! Checkers: each reads a history and says what it found, with the proof in words.
 
-pub mod always;
 pub mod bank;
 pub mod counter;
 pub mod election;
 mod findings;
+#[cfg(test)]
+mod fixtures;
+pub mod invariants;
 pub mod lease;
 pub mod lock;
 pub mod register;
 pub mod replay;
 pub mod session;
 pub mod set;
-#[cfg(test)]
-mod sketch;
 pub mod transactions;
 pub mod watch;
 pub mod wgl;
@@ -75,6 +75,6 @@ pub fn all(history: &History, workload: Workload) -> Vec<Checked> {
         // Replay and watch check these.
         Workload::Mix | Workload::Watch => {}
     }
-    checked.extend(always::check(history));
+    checked.extend(invariants::check(history));
     checked
 }

@@ -24,7 +24,7 @@ use crate::{
     history::{Fault, MemberIndex},
     recorder::Recorder,
     workload::Shared,
-    world::{Weather, busy::Busy, packets::Packets},
+    world::{Weather, cpu_load::Busy, packets::Packets},
 };
 
 /// A restarted member serves within this time, or something is wrong.

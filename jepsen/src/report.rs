@@ -11,7 +11,7 @@ mod verdicts;
 
 use orrery_plot::page;
 
-use crate::{check::Checked, figures, history::History};
+use crate::{check::Checked, history::History, stats};
 
 /// What else a run left, as addresses relative to the report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Links {
 pub fn html(history: &History, checked: &[Checked], links: &Links) -> String {
     let backdrop = faults::backdrop(history);
     let run = &history.run;
-    let overall = figures::overall(checked);
+    let overall = stats::overall(checked);
     let mut body = String::new();
     header::write(&mut body, history, checked, links);
     verdicts::write(&mut body, checked);

@@ -1,7 +1,7 @@
 //! What a run takes place in: networks, disks and clocks that are the harness's own, and end with
 //! it.
 
-pub mod busy;
+pub mod cpu_load;
 pub mod isolate;
 pub mod network;
 pub mod packets;

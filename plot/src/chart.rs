@@ -3,11 +3,10 @@
 use std::fmt::Write as _;
 
 use super::{
-    Axis, Backdrop, Colour, Entry, Swatch,
+    Axis, Backdrop, Colour, Entry, Swatch, downsample,
     frame::{self, LEFT, RIGHT, TOP, UNDER},
     markup::{escape, grouped, pixels},
     scale::Mapping,
-    thin,
 };
 
 /// Dots and lines, in front of what happened meanwhile.
@@ -96,14 +95,14 @@ impl Series {
         let counts = match self.marks {
             Marks::Dots | Marks::Triangles | Marks::Crosses => {
                 let all: Vec<_> = self.points.iter().filter(finite).map(place).collect();
-                let kept = thin::dots(&all);
+                let kept = downsample::dots(&all);
                 draw_path(svg, self, kept.iter().map(|at| self.marks.at(*at)));
                 (kept.len() as u64, all.len() as u64)
             }
             Marks::Line | Marks::Dashes => {
                 let runs = self.points.split(|point| !finite(&point));
                 let runs = runs.map(|run| run.iter().map(place).collect::<Vec<_>>());
-                draw_path(svg, self, runs.map(|run| polyline(&thin::line(&run))));
+                draw_path(svg, self, runs.map(|run| polyline(&downsample::line(&run))));
                 // A line looks the same with fewer points, so readers need not be told.
                 (0, 0)
             }

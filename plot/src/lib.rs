@@ -8,12 +8,12 @@
 mod backdrop;
 mod bars;
 mod chart;
+mod downsample;
 mod frame;
 pub mod markup;
 mod page;
 mod scale;
 mod strips;
-mod thin;
 pub mod wellformed;
 
 pub use backdrop::{Backdrop, Band, LANES, Rule};

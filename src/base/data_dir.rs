@@ -1,11 +1,11 @@
 //! A member's data directory: taken by one process, and known to belong to one member of one
 //! cluster.
 
-mod damaged;
 mod history;
-mod noted;
-mod recovering;
-mod restoring;
+mod quarantine;
+mod records;
+mod recovery;
+mod restore;
 
 use std::{
     fs::{DirBuilder, File, OpenOptions},
@@ -23,10 +23,10 @@ use crate::{
     types::{ClusterId, Format, Identity, MemberId},
 };
 
-pub use damaged::{count_set_aside, is_set_aside, set_aside};
-pub use noted::Noted;
-pub use recovering::given_up;
-pub use restoring::{LOST_AND_FOUND, Restoring};
+pub use quarantine::{count_set_aside, is_set_aside, set_aside};
+pub use records::Noted;
+pub use recovery::given_up;
+pub use restore::{LOST_AND_FOUND, Restoring};
 
 /// The newest format of everything under the directory that this program reads.
 pub const FORMAT: u32 = Format::NEWEST.0 as u32;
@@ -73,10 +73,10 @@ struct Owner {
     advertised: Vec<String>,
     /// Set while the member is to become a cluster of its own: what that is to be.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    recovering: Option<recovering::Next>,
+    recovering: Option<recovery::Next>,
     /// The clusters that the member was in before it became one of its own, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    formerly: Vec<recovering::Former>,
+    formerly: Vec<recovery::Former>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,7 +153,7 @@ impl DataDir {
     pub fn open(path: &Path, token: Token<'_>) -> Result<DataDir, Error> {
         let at = |error| Error::Io { path: path.to_owned(), error };
         refuse_etcd(path)?;
-        restoring::refuse(path)?;
+        restore::refuse(path)?;
         check(path, token)?;
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
         let lock = take(path)?;

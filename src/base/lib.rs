@@ -6,21 +6,22 @@ pub mod types;
 
 pub mod bbolt;
 pub mod data_dir;
+pub mod fs;
 pub mod log;
 pub mod panics;
 pub mod permissions;
 pub mod sync;
 
 pub mod network;
+pub mod rate_limit;
 pub mod region;
 pub mod telemetry;
-pub mod throughput;
 pub mod tls;
 
-pub mod characters;
 pub mod duration;
-pub mod objects;
+pub mod kubernetes;
 pub mod secrets;
 pub mod size;
 pub mod small_file;
+pub mod text_encoding;
 pub mod tool;

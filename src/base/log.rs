@@ -28,16 +28,13 @@
 //! durable yet; older ones are found through an index of records (`extents.rs`).
 
 mod cache;
+mod directory;
 mod extents;
-mod faulty;
-mod files;
-mod folder;
-mod outline;
+mod metadata;
 pub mod record;
 mod recovery;
 pub mod segment;
-mod shared;
-mod unsynced;
+mod state;
 mod writer;
 
 use std::{io, ops::Range, path::PathBuf, sync::Arc};
@@ -45,16 +42,16 @@ use std::{io, ops::Range, path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-pub use self::{
-    faulty::{Fault, FaultyFiles},
-    files::{File, Files, OsFiles},
-    unsynced::UnsyncedFiles,
-    writer::Writer,
-};
+pub use self::writer::Writer;
 use self::{
-    folder::Folder,
+    directory::Folder,
     recovery::Recovered,
-    shared::{Handle, Shared},
+    state::{Handle, Shared},
+};
+pub use crate::fs::{
+    File, Files, OsFiles,
+    faulty::{Fault, FaultyFiles},
+    no_sync::UnsyncedFiles,
 };
 use crate::types::{LogId, Vote};
 
@@ -237,7 +234,7 @@ impl Log {
             let _ = sender.send(result);
         });
         self.handle.0.save_vote(vote, flushed);
-        receiver.await.unwrap_or_else(|_| Err(shared::stopped()))
+        receiver.await.unwrap_or_else(|_| Err(state::stopped()))
     }
 
     /// Returns once everything that was asked for before is durable.
@@ -245,7 +242,7 @@ impl Log {
         let (sender, receiver) = oneshot::channel();
         // The caller may have given up.
         self.append(Vec::new(), Box::new(move |result| drop(sender.send(result))));
-        receiver.await.unwrap_or_else(|_| Err(shared::stopped()))
+        receiver.await.unwrap_or_else(|_| Err(state::stopped()))
     }
 
     /// Noted in memory, written along with the next batch.

@@ -1,10 +1,10 @@
 //! Streams between members: TCP or Unix sockets of this machine, or whatever a simulation puts
 //! there.
 
-mod places;
-mod ports;
-mod proxied;
-mod proxies;
+mod listen;
+mod proxy_env;
+mod resolve;
+mod tunnel;
 
 use std::{
     fmt, io,
@@ -22,10 +22,10 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream},
 };
 
-pub use places::same_places;
-pub use ports::listen;
-pub use proxied::{Proxied, tunnel};
-pub use proxies::{Proxies, Proxy};
+pub use listen::listen;
+pub use proxy_env::{Proxies, Proxy};
+pub use resolve::same_places;
+pub use tunnel::{Proxied, tunnel};
 
 /// Where a member listens for its peers. Equal if the text means the same place: the case of
 /// letters and the spelling of an IP address don't count.
@@ -267,7 +267,7 @@ impl Listener for TcpPort {
     fn accept_from(&mut self) -> BoxFuture<'_, io::Result<(Stream, Option<SocketAddr>)>> {
         Box::pin(async {
             let (stream, from) = self.listener.accept().await?;
-            Ok((Box::new(prompt(stream)?) as Stream, Some(ports::plain(from))))
+            Ok((Box::new(prompt(stream)?) as Stream, Some(listen::plain(from))))
         })
     }
 

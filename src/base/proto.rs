@@ -1,10 +1,10 @@
 //! The protocol's messages, generated from `proto/`, and the one of them that is written by hand.
 
-mod cared;
+mod backup;
 mod codec;
-mod connected;
 mod coverage;
 pub mod mark;
+mod migration;
 mod role;
 mod shared_event;
 

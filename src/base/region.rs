@@ -4,17 +4,17 @@
 //! by *failover priority*, and the one with priority 0 is the *write region*, where the leader
 //! should be.
 
-mod account;
-mod check;
 mod placement;
+mod policy;
+mod validate;
 mod wire;
 
 #[cfg(test)]
 mod tests;
 
-pub use account::{Account, Failback, Location};
-pub use check::{Stand, check_locations, check_write_region, in_order};
 pub use placement::{Fitness, Seen, Step, best_of_region, decide, may_campaign, successor};
+pub use policy::{Account, Failback, Location};
+pub use validate::{Stand, check_locations, check_write_region, in_order};
 
 /// The rule for names of regions and zones, for messages.
 pub const NAME_RULE: &str = "expected 1 to 63 of a-z, 0-9 and -";

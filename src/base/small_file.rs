@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use crate::characters;
+use crate::text_encoding;
 
 const MEBIBYTES_MAX: u64 = 16;
 
@@ -35,7 +35,8 @@ pub fn read_from(source: impl Read) -> io::Result<Vec<u8>> {
 /// # Errors
 /// As [`read`], or it is no text.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
-    characters::decode(&read(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    text_encoding::decode(&read(path)?)
+        .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
 /// A PEM file as UTF-8 without a byte order mark. Anything else is left for its parser to refuse.
@@ -44,7 +45,7 @@ pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
 /// As [`read`].
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let bytes = read(path)?;
-    Ok(characters::decode(&bytes).map_or(bytes, String::into_bytes))
+    Ok(text_encoding::decode(&bytes).map_or(bytes, String::into_bytes))
 }
 
 #[cfg(test)]

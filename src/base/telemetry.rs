@@ -5,7 +5,7 @@ mod export;
 mod histogram;
 mod journal;
 mod line;
-mod meters;
+mod metrics;
 mod rotate;
 mod sinks;
 pub mod traces;
@@ -28,7 +28,7 @@ pub use export::{Destination, ExportError, Exporter};
 pub use histogram::Histogram;
 use line::LineFormat;
 pub use line::now;
-pub use meters::{METERS, Meters, Peer as PeerMeter, TenantMeters, Watched};
+pub use metrics::{METERS, Meters, Peer as PeerMeter, TenantMeters, Watched};
 pub use sinks::OpenError;
 use sinks::{Shared, Sinks};
 

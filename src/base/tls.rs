@@ -2,22 +2,22 @@
 //! the spot.
 
 pub mod address;
-mod allowed;
-mod anybody;
-mod belongs;
+mod allowed_names;
 mod build;
 mod ca_set;
 mod certificate;
 pub mod chain;
+mod client;
 pub mod der;
-mod dialling;
-mod held;
-mod make;
+mod generate;
+mod go_errors;
+mod in_memory;
+mod key_pair;
 mod read;
 mod reload;
+mod skip_verify;
 mod suites;
 mod verifier;
-mod words;
 pub mod x509;
 
 use std::{
@@ -27,16 +27,16 @@ use std::{
 
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider};
 
-pub use allowed::Allowed;
-pub use belongs::Mismatch;
+pub use allowed_names::Allowed;
 use build::{client_config, server_config};
 pub use ca_set::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, share_a_ca};
-pub use dialling::{Dialling, DiallingFlags};
-pub use held::Held;
-pub use make::{Authority, Usage, covers};
+pub use client::{Dialling, DiallingFlags};
+pub use generate::{Authority, Usage, covers};
+pub use go_errors::words;
+pub use in_memory::Held;
+pub use key_pair::Mismatch;
 use reload::Reloading;
 pub use suites::Suites;
-pub use words::words;
 pub use x509::{KeyKind, PublicKey, common_name, public_key};
 
 /// Application protocols that the clients' listener offers: gRPC first, then plain HTTP.
@@ -244,7 +244,7 @@ impl Files {
         protocol: Protocol,
         flags: FlagNames,
     ) -> Result<Files, Error> {
-        let shown = make::self_signed(dir, hosts, years)?;
+        let shown = generate::self_signed(dir, hosts, years)?;
         Ok(Files {
             shown,
             dialling: None,
@@ -284,7 +284,7 @@ impl Versions {
 
 /// A verifier that only checks that a server has the key of its certificate.
 pub(crate) fn accept_any_server() -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
-    Arc::new(anybody::Accept::new(&provider()))
+    Arc::new(skip_verify::Accept::new(&provider()))
 }
 
 fn provider() -> Arc<CryptoProvider> {

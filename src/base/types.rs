@@ -1,8 +1,8 @@
 //! The words of the project: numbers that have a meaning, each with a type of its own.
 
 mod format;
+mod key_kind;
 mod key_range;
-mod kind;
 mod level;
 mod log_id;
 mod request_kind;
@@ -13,8 +13,8 @@ mod version;
 use std::fmt;
 
 pub use format::Format;
+pub use key_kind::{KINDS_MAX, REGISTRY, kind_of};
 pub use key_range::KeyRange;
-pub use kind::{KINDS_MAX, REGISTRY, kind_of};
 pub use level::Level;
 pub use log_id::{LogId, Vote};
 pub use request_kind::RequestKind;

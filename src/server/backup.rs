@@ -16,18 +16,18 @@
 mod access;
 mod client;
 mod credentials_file;
+mod encryption;
 mod entries;
 mod history;
 mod inventory;
-mod line;
 mod name;
 mod plan;
 mod prune;
 mod replay;
-mod seal;
-mod stretch;
-mod target;
-mod times;
+mod replay_range;
+mod store;
+mod time_lookup;
+mod timeline;
 
 #[cfg(test)]
 mod tests;
@@ -36,13 +36,13 @@ pub use access::{Access, Variables};
 pub use entries::{advance, for_backup};
 pub use history::{Choice, History};
 pub use inventory::Span;
-pub use line::{End, Line, PIECES_UNDER_WAY};
 pub use name::Name;
 pub use plan::Plan;
 pub use prune::Retention;
 pub use replay::Restoration;
-pub use stretch::{Goal, Stretch};
-pub use target::Target;
+pub use replay_range::{Goal, Stretch};
+pub use store::Target;
+pub use timeline::{End, Line, PIECES_UNDER_WAY};
 
 use crate::{
     mvcc::Head,

@@ -1,25 +1,17 @@
 //! The command line of a member, and of the tools that read and write its files.
 
-mod adopt;
-mod care;
-mod consistency;
-mod credentials;
-mod discovery;
-mod doors;
-mod ended;
+mod admin;
+pub(crate) mod backup;
 mod etcdutl;
-mod features;
-mod healing;
-mod identity;
-mod member;
+pub(crate) mod history;
 mod new_member;
-mod ports;
 mod progress;
+pub(crate) mod scratch;
 mod serve;
+pub(crate) mod session;
 mod snapshot;
-mod upkeep;
+pub(crate) mod upgrade;
 mod version;
-mod wal_dir;
 
 pub use crate::config::USAGE;
 pub use etcdutl::run as etcdutl;
@@ -47,7 +39,7 @@ pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow:
     match arguments.first().and_then(|first| first.to_str()) {
         Some("snapshot") => return snapshot::run(arguments),
         Some("version") => return version::run(arguments),
-        Some(word) if care::WORDS.contains(&word) => return care::run(arguments),
+        Some(word) if admin::WORDS.contains(&word) => return admin::run(arguments),
         Some(word) if word.starts_with(char::is_alphabetic) => {
             return Err(unknown_command(word, other_commands));
         }
@@ -62,7 +54,7 @@ pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow:
 
 /// The message begins with etcd's for such an argument.
 fn unknown_command(word: &str, other_commands: &[&'static str]) -> anyhow::Error {
-    let names = ["help", "snapshot", "version"].iter().chain(&care::WORDS).chain(other_commands);
+    let names = ["help", "snapshot", "version"].iter().chain(&admin::WORDS).chain(other_commands);
     let all = clap::Command::new("orrery").disable_help_subcommand(true);
     let parsed =
         all.subcommands(names.map(clap::Command::new)).try_get_matches_from(["orrery", word]);

@@ -1,9 +1,8 @@
 //! What the member is told to be: etcd's flags, environment or file, parsed once into a [`Config`]
 //! that is known to be valid. The only place that reads the environment.
 
+mod admin;
 mod auth;
-mod care;
-pub(crate) mod check;
 mod cluster;
 mod consistency;
 mod discovery;
@@ -19,6 +18,7 @@ mod removed;
 mod services;
 mod timing;
 mod url;
+pub(crate) mod validate;
 mod value;
 mod warning;
 mod yaml;
@@ -26,8 +26,8 @@ mod yaml;
 use std::path::PathBuf;
 
 pub(crate) use self::help::version;
+pub use admin::{Care, advice, is_flag};
 pub use auth::{Auth, AuthToken};
-pub use care::{Care, advice, is_flag};
 pub use cluster::{ClusterState, Founding};
 pub use consistency::Defaults;
 pub use discovery::{Discovery, Domain, Endpoint, Registry, User};
@@ -42,8 +42,8 @@ pub use warning::Warning;
 
 use crate::{
     backup::Variables,
-    cluster::Labels,
-    node::{CorruptionRules, TimingRules, upkeep::auto_compaction::Retention},
+    membership::Labels,
+    node::{CorruptionRules, TimingRules, auto_compaction::Retention},
     settings::Settings,
 };
 use base::{network::Proxies, telemetry, tls};
@@ -126,7 +126,7 @@ impl Config {
             raw::Asked::Help => Ok(Asked::Print(help::help())),
             raw::Asked::Version => Ok(Asked::Print(help::version())),
             raw::Asked::Serve(raw) => {
-                let (mut config, warnings) = check::check(raw)?;
+                let (mut config, warnings) = validate::check(raw)?;
                 config.care.backup.iter_mut().for_each(|it| it.variables = variables.clone());
                 Ok(Asked::Serve(Box::new(Config { proxies, ..config }), warnings))
             }

@@ -3,42 +3,42 @@
 //! Each handler checks the request, has it admitted, carries it out, and fills in the header.
 //! What holds for all calls is in [`gate`]; only [`status`] knows how an error looks on the wire.
 
+mod admin;
 mod admission;
 mod admitted_kv;
-mod aside;
 mod auth;
-mod care;
-mod client;
-mod cluster;
-mod clusters;
 mod consistency;
+mod credentials;
 mod deadline;
 mod downgrade;
 mod election;
-mod gate;
+mod error;
 mod header;
 mod http_header;
+mod interceptor;
 mod kv;
 mod lease;
+mod local_client;
 mod lock;
 mod maintenance;
+mod membership;
 mod method;
 mod metrics;
+mod migration;
+mod offload;
 mod queue;
+mod rate_limit;
 mod readiness;
-mod refusal;
-mod regions;
+mod region;
 mod require_leader;
-mod saved;
-mod slow;
+mod slow_log;
+mod snapshot;
 mod stats;
 mod status;
-mod throughput;
 mod trace;
 mod validate;
 pub mod version;
 mod watch;
-mod who;
 
 use std::sync::Arc;
 
@@ -49,30 +49,30 @@ use self::{
     admission::CallAdmission,
     admitted_kv::AdmittedKv,
     auth::Auth,
-    client::Services,
-    cluster::Cluster,
     consistency::Levels,
     election::Election,
-    gate::{Gate, LetIn},
     header::Header,
+    interceptor::{Gate, LetIn},
     kv::Kv,
     lease::Lease,
+    local_client::Services,
     lock::Lock,
     maintenance::Maintenance,
+    membership::Cluster,
     metrics::Proposals,
     readiness::Readiness,
     require_leader::Leadership,
 };
 pub use self::{
     consistency::{Defaults, ListenerDefault},
-    gate::ShortWay,
+    credentials::CommonName,
+    interceptor::ShortWay,
     metrics::{Extent, Metrics},
-    who::CommonName,
 };
 pub(crate) use self::{
-    gate::is_grpc,
-    slow::slow_calls,
-    who::{for_gateway, of_call as who_calls},
+    credentials::{for_gateway, of_call as who_calls},
+    interceptor::is_grpc,
+    slow_log::slow_calls,
 };
 use crate::node::{Admission, Node, Serves};
 use base::proto::{
@@ -163,10 +163,10 @@ pub fn ways(
         .add_service(AuthServer::new(auth).max_decoding_message_size(largest))
         .add_service(ClusterServer::new(cluster).max_decoding_message_size(largest))
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(largest))
-        .add_service(regions::service(node, &header, largest))
-        .add_service(clusters::service(node, &header))
-        .add_service(throughput::service(node, &header))
-        .add_service(care::service(node, &header))
+        .add_service(region::service(node, &header, largest))
+        .add_service(migration::service(node, &header))
+        .add_service(rate_limit::service(node, &header))
+        .add_service(admin::service(node, &header))
         .add_service(LockServer::new(lock).max_decoding_message_size(largest))
         .add_service(ElectionServer::new(Election { services }).max_decoding_message_size(largest))
         .add_service(tonic_health::server::health_reporter().1);
@@ -212,5 +212,5 @@ fn let_in(admission: &Admission) -> LetIn {
 }
 
 fn gated(routes: Routes, gate: Arc<Gate>) -> axum::Router {
-    routes.into_axum_router().layer(axum::middleware::from_fn_with_state(gate, gate::pass))
+    routes.into_axum_router().layer(axum::middleware::from_fn_with_state(gate, interceptor::pass))
 }

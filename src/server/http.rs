@@ -3,22 +3,22 @@
 
 mod access;
 mod authority;
-mod calls;
+mod coalesce;
+mod connection_limit;
 mod debug;
+mod drain;
+mod executor;
 mod exposition;
 mod gateway;
-mod gathered;
 mod go_away;
 mod gzip;
 mod health;
 mod metrics;
-mod places;
 mod process;
 mod serve;
 mod socket;
 mod ui;
-mod unmoved;
-mod unread;
+mod zero_metrics;
 
 use std::sync::Arc;
 
@@ -33,14 +33,14 @@ use axum::{
 
 pub use self::{
     access::{Access, Allowed},
+    connection_limit::Places,
     debug::Debug,
     metrics::{Feature, Metrics},
-    places::Places,
     serve::{Connections, Front, Fronts, Listener, TlsSource, serve},
 };
 use crate::{
-    cluster::Versions,
     grpc::version,
+    membership::Versions,
     node::{Node, VersionPage},
 };
 

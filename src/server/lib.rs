@@ -8,19 +8,19 @@ pub mod storage;
 
 pub mod alarm;
 pub mod auth;
-pub mod cluster;
-pub mod connection;
 pub mod lease;
+pub mod membership;
+pub mod migration;
 pub mod mvcc;
 
-pub mod exchange;
+pub mod etcd_format;
 pub mod state_machine;
 pub mod watch;
 
 pub mod raft;
 
 pub mod backup;
-pub mod source;
+pub mod source_client;
 
 pub mod node;
 

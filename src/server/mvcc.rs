@@ -6,12 +6,12 @@ pub mod txn;
 
 mod count;
 mod digest;
-mod edit;
 mod hash;
 mod head;
 mod history;
 mod index;
 mod range;
+mod write_txn;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -27,11 +27,11 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-pub use edit::Edit;
 pub use head::Head;
 pub use history::history;
 pub use index::{Live, Version, live, read_all};
 pub use range::{Pages, range};
+pub use write_txn::Edit;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {

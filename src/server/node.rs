@@ -1,55 +1,70 @@
 //! One running member: the handles that services use, and the one place where all parts meet.
 
+pub mod admin;
 mod admission;
-pub mod care;
-mod connect;
-pub mod credentials;
+pub mod auth;
+pub mod auto_compaction;
+pub(crate) mod backup;
+mod bootstrap;
+pub(crate) mod clock;
+pub(crate) mod compaction;
+mod election;
 mod error;
-mod leader;
-mod members;
+mod integrity;
+pub(crate) mod jobs;
+pub(crate) mod leadership;
+pub(crate) mod lease;
+pub(crate) mod log_retention;
+pub(crate) mod membership;
+mod migration;
 mod options;
-mod orders;
-pub(crate) mod requests;
-pub mod space;
-mod start_up;
-mod state;
-mod throughput;
+mod peer_rpc;
+pub(crate) mod proposal;
+pub(crate) mod queue;
+pub mod quota;
+mod rate_limit;
+pub(crate) mod read;
+pub(crate) mod recovery;
+pub(crate) mod region;
+pub(crate) mod snapshot;
+pub(crate) mod spans;
+pub(crate) mod status;
 mod uncancelled;
-pub mod upkeep;
+pub(crate) mod version;
 
+pub use admin::Care;
 pub use admission::{Admissible, Admission, Permit};
-pub use care::Care;
-pub use connect::{Clusters, Passage};
-pub use credentials::{Credentials, Standing, Who};
+pub use auth::{Credentials, Standing, Who};
+pub use bootstrap::start::Running;
+pub use election::timing::TimingRules;
 pub use error::Error;
-pub use leader::corruption::{CorruptionRules, Inconsistent};
-pub use leader::formats::FormatKeeper;
-pub use leader::timing::TimingRules;
-pub use leader::versions::VersionPage;
+pub use integrity::corruption::{CorruptionRules, Inconsistent};
+pub use lease::{Leases, TimeToLive};
+pub use membership::Membership;
+pub use membership::peer_address::Advertised;
+pub use migration::{Clusters, Passage};
 pub use options::Options;
-pub use orders::downgrades::Downgrades;
-pub use orders::membership::Membership;
-pub use orders::regions::Regions;
-pub use orders::survivors::{NotRecovered, Survivors};
-pub use requests::consistency::Consistency;
-pub use requests::freshness::Bound;
-pub use requests::leases::{Leases, TimeToLive};
-pub use requests::operation::Operation;
-pub use requests::propose::Proposer;
-pub use requests::read::{Fresh, Freshness, Reader};
-pub use requests::status::{Serves, Status, StatusHandle};
-pub use space::Space;
-pub use start_up::start::Running;
-pub use state::saver::{Chunk, Saved, Saver};
-pub use throughput::{Charge, Lane, Method, Payer, Priced, Throughput};
+pub use proposal::Proposer;
+pub use proposal::operation::Operation;
+pub use quota::Space;
+pub use rate_limit::{Charge, Lane, Method, Payer, Priced, Throughput};
+pub use read::consistency::Consistency;
+pub use read::staleness::Bound;
+pub use read::{Fresh, Freshness, Reader};
+pub use recovery::{NotRecovered, Survivors};
+pub use region::Regions;
+pub use snapshot::{Chunk, Saved, Saver};
+pub use status::{Serves, Status, StatusHandle};
 pub(crate) use uncancelled::uncancelled;
-pub use upkeep::whereabouts::Advertised;
+pub use version::VersionPage;
+pub use version::downgrade::Downgrades;
+pub use version::format_upgrade::FormatKeeper;
 
-pub use crate::cluster::{Labels, Role};
+pub use crate::membership::{Labels, Role};
 use crate::settings::Settings;
 pub(crate) use crate::storage::{
-    giving_way,
-    work::{Meter, measure},
+    metering::{Meter, measure},
+    yield_cpu,
 };
 pub use crate::watch::{Counts as WatchCounts, Session as WatchSession, WatchHub};
 use base::{proto::region::Recovery, types::Identity};

@@ -3,39 +3,36 @@
 //! The only module that names openraft's types. The layer above sees [`Raft`]: propose commands,
 //! get a read index, know the leader, change the membership.
 
-mod answering;
 mod applied;
 mod apply;
-mod arrivals;
-mod campaign;
 mod clock;
 mod config;
+mod connectivity;
 mod divergence;
+mod election;
 mod force_new_cluster;
 mod formats;
 pub mod frame;
+mod handler;
 mod history_check;
 mod incoming;
 mod leadership;
 mod log_store;
 pub mod message;
-mod meter;
+mod metrics;
 mod outgoing;
 mod participants;
-pub mod peers;
-mod pictures;
-mod proposing;
-mod purging;
-mod reach;
+mod proposal;
+mod purge;
 mod read_index;
-mod runs;
 mod runtime;
-mod silence;
+mod snapshot;
 mod start;
-mod succession;
+mod supervisor;
 mod terms;
-mod timeline;
-mod traced;
+mod time_index;
+mod traces;
+pub mod transport;
 mod type_config;
 mod witness;
 mod workers;
@@ -53,7 +50,6 @@ use openraft::{
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use answering::Answering;
 pub use applied::Applied;
 pub(crate) use apply::decode_logged;
 pub use apply::{Content, Notice, Origin, Outcome, Outlet};
@@ -62,25 +58,26 @@ pub use divergence::Divergence;
 pub use force_new_cluster::{FORCED_ENTRIES, Forced, force_new_cluster};
 pub use formats::{Formats, Note};
 pub use frame::PAYLOAD_BYTES_MAX;
+pub(crate) use handler::Answering;
 pub use incoming::Incoming;
 pub use leadership::Leadership;
-pub use peers::{PeerError, Peers};
-pub use proposing::ProposeError;
+pub use proposal::ProposeError;
 pub use read_index::{Held, ReadError};
 pub use start::{FirstElection, Parts, StartError};
 pub use terms::Terms;
-pub use timeline::Timeline;
+pub use time_index::Timeline;
+pub use transport::{PeerError, Peers};
 pub use type_config::founding_membership;
 pub use workers::{Threads, Workers};
 
 use apply::ApplyHandle;
 pub use base::types::Timing;
 use base::{sync::watch, types::MemberId};
-use campaign::Candidacy;
-pub(crate) use campaign::Follower;
+use election::campaign::Candidacy;
+pub(crate) use election::campaign::Follower;
 pub(crate) use history_check::HistoryCheck;
-use pictures::Pictures;
-use runs::{Call, Runs};
+use snapshot::outgoing::Pictures;
+use supervisor::{Call, Runs};
 use type_config::{TypeConfig, openraft_index};
 
 type OpenRaft = openraft::Raft<TypeConfig, ApplyHandle>;
@@ -105,7 +102,7 @@ struct Shared {
     candidacy: Candidacy,
     history: HistoryCheck,
     heard: leadership::Heard,
-    silence: silence::Silence,
+    silence: election::failure_detector::Silence,
     log: base::log::Meter,
     kept: log_store::Kept,
     clock: WallClock,

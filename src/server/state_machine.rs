@@ -1,23 +1,23 @@
 //! The replicated state: what every member must do, and hold, after the same log.
 
-pub(crate) mod account;
-mod alarms;
+mod alarm;
 mod apply;
 mod auth;
-pub(crate) mod budgets;
+mod auth_cache;
 mod command;
-mod connections;
-mod in_force;
-mod keys;
-mod leases;
-pub mod limits;
-mod members;
+mod kv;
+mod lease;
+mod membership;
+mod migration;
 mod mirror;
 mod permission;
+pub mod prefix_quota;
+pub(crate) mod rate_limit;
 mod recovery;
-mod regions;
+mod region;
+pub(crate) mod region_policy;
 mod txn;
-mod versions;
+mod version;
 mod view;
 
 #[cfg(test)]
@@ -27,11 +27,11 @@ use std::sync::Arc;
 
 use crate::{
     alarm::Alarms,
-    auth as rights, cluster, connection, lease,
+    auth as rights,
     mvcc::{self, Head},
     storage::{
         self, Scope, Storage,
-        work::{self, Meter, Work},
+        metering::{self, Meter, Work},
     },
 };
 use base::{
@@ -44,18 +44,17 @@ use base::{
         },
         mvccpb::Event,
     },
-    region,
     types::{LeaseId, LogId, Revision},
 };
-use budgets::Accounting;
 use bytes::Bytes;
 use command::Reach;
+use rate_limit::Accounting;
 
 pub use crate::storage::Position;
-pub use alarms::{COMPACTION_KEY, txn_takes_space};
+pub use alarm::{COMPACTION_KEY, txn_takes_space};
+pub use auth_cache::InForce;
 pub use command::{About, about, known_to_every_release, name_of};
-pub use connections::{RAISED_BY, has_data};
-pub use in_force::InForce;
+pub use migration::{RAISED_BY, has_data};
 pub use mirror::discard_copy;
 pub use permission::{Denied, Judge};
 pub use view::View;
@@ -83,7 +82,7 @@ pub struct Applied {
     pub revision: Revision,
     /// Changes to keys, all of `revision`; empty when the revision did not move.
     pub events: Vec<Event>,
-    pub leases: Vec<lease::Change>,
+    pub leases: Vec<crate::lease::Change>,
     /// The list of members, what they agreed on, or the account of regions has changed.
     pub members_changed: bool,
     /// The active alarms have changed.
@@ -139,14 +138,14 @@ pub enum Rejection {
     LeaseNotFound(LeaseId),
     LeaseExists(LeaseId),
     LeaseTtlTooLarge(i64),
-    Cluster(cluster::Rejection),
+    Cluster(crate::membership::Rejection),
     /// A NOSPACE alarm is active.
     NoSpace,
     /// A CORRUPT alarm is active.
     Corrupt,
     Auth(rights::Rejection),
-    Region(region::Rejection),
-    Connection(connection::Rejection),
+    Region(base::region::Rejection),
+    Connection(crate::migration::Rejection),
     /// They are no longer those that were to be changed.
     BudgetsChanged,
     /// The keys with a prefix would exceed their limit, which `amount` gives with its unit.
@@ -192,7 +191,7 @@ impl StateMachine {
         let (position, head) = (snapshot.position()?, Head::read(&snapshot)?);
         let alarms = Alarms::read(&snapshot)?;
         let rules = Arc::new(rights::Rules::read(&snapshot)?);
-        let standby = connection::standby(&snapshot)?;
+        let standby = crate::migration::standby(&snapshot)?;
         let accounting = Accounting::read(&snapshot, head)?;
         drop(snapshot);
         in_force.settle(rules.clone());
@@ -252,7 +251,7 @@ impl StateMachine {
                         accounting: &mut accounting,
                         index: entry.id.index,
                     };
-                    work::measure(meter.as_ref(), || apply::apply(state, command))?
+                    metering::measure(meter.as_ref(), || apply::apply(state, command))?
                 }
             };
             if head.revision.get() > limit {
@@ -331,14 +330,14 @@ impl From<Rejection> for Failure {
     }
 }
 
-impl From<cluster::Rejection> for Failure {
-    fn from(rejection: cluster::Rejection) -> Failure {
+impl From<crate::membership::Rejection> for Failure {
+    fn from(rejection: crate::membership::Rejection) -> Failure {
         Failure::Rejected(Rejection::Cluster(rejection))
     }
 }
 
-impl From<region::Rejection> for Failure {
-    fn from(rejection: region::Rejection) -> Failure {
+impl From<base::region::Rejection> for Failure {
+    fn from(rejection: base::region::Rejection) -> Failure {
         Failure::Rejected(Rejection::Region(rejection))
     }
 }

@@ -1,30 +1,30 @@
 //! The state on disk: one RocksDB, whose tables are all described in one file.
 
+pub mod metering;
 pub mod tables;
-pub mod work;
 
 mod batch;
-mod census;
+mod column_families;
 mod cursor;
+mod defrag;
 mod directory;
+mod disk_space;
 mod engine;
-mod families;
 mod generation;
-mod giving_way;
-mod latest;
+mod key_count;
 mod lookups;
-mod newest;
 mod observe;
 mod off_thread;
-mod rewriting;
-mod room;
+mod raw_iterator;
+mod read_point;
 mod scope;
 mod sizes;
 mod snapshot;
 mod transfer;
 mod tuning;
 mod verify;
-mod walker;
+mod version_cache;
+mod yield_cpu;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -44,23 +44,23 @@ use bytes::Bytes;
 use base::types::{LogId, Revision};
 use engine::Engine;
 use generation::Generation;
-use latest::Latest;
+use read_point::Latest;
 use snapshot::Moment;
 use tables::Table;
 
 pub use batch::Batch;
-pub use census::{Census, Fences, KeyChange, Part};
+pub use column_families::Format;
 pub use cursor::{Cursor, End};
-pub use families::Format;
-pub(crate) use giving_way::{ahead_if, giving_way};
+pub(crate) use disk_space::{Unit, check_room, free_bytes, share_of_disk, total_bytes};
+pub use key_count::{Census, Fences, KeyChange, Part};
 pub use lookups::{Lookups, Neighbours};
 pub use observe::observe_writes;
 pub(crate) use off_thread::{joined, off_thread, spawn_off_thread};
-pub(crate) use room::{Unit, check_room, free_bytes, share_of_disk, total_bytes};
 pub use scope::Scope;
 pub use snapshot::Snapshot;
 pub use transfer::{CHUNK_BYTES, Export, Import};
 pub(crate) use verify::take_suspicion;
+pub(crate) use yield_cpu::{ahead_if, yield_cpu};
 
 /// Handle to the open store; clones share it.
 #[derive(Clone)]

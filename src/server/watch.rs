@@ -18,13 +18,13 @@
 //! are published. So each revision either is covered by the head that the watcher is given, and
 //! then is in the store, or comes through the queue.
 
+mod event_batch;
 mod feed;
 mod history;
 mod key_index;
 #[cfg(test)]
 pub(crate) mod memory;
 mod metering;
-mod published;
 mod registry;
 mod responses;
 mod session;

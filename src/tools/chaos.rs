@@ -4,10 +4,10 @@
 //! it is told to stop, and also when the process that asked for it is gone. Faults of the network
 //! also have a lease, after which the network undoes them by itself.
 
-mod calm;
 mod drill;
 mod fault;
-mod inflict;
+mod health;
+mod inject;
 
 use std::{
     ffi::OsString,
@@ -20,11 +20,11 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-pub(super) use self::inflict::clear_leftovers;
-use self::{calm::Members, fault::Target};
+pub(super) use self::inject::clear_leftovers;
+use self::{fault::Target, health::Members};
 use super::{
+    cluster_dir::{DIRECTORY, Instance, Output},
     detached,
-    output::{DIRECTORY, Instance, Output},
 };
 use base::tool::{Parsed, client::duration, parse};
 
@@ -180,7 +180,7 @@ async fn have_it_done(dir: &Path, given: Vec<OsString>) -> anyhow::Result<ExitCo
     };
     let _ = std::fs::remove_file(&record);
     if status.code().is_none() {
-        inflict::mend_everything(&output, &output.made()?).await?;
+        inject::mend_everything(&output, &output.made()?).await?;
         bail!("the process that broke it was killed ({status}); everything is undone");
     }
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -190,7 +190,7 @@ async fn inflict(arguments: &Arguments) -> anyhow::Result<()> {
     let output = Output::new(&arguments.output)?;
     let state = output.made()?;
     let mut stop = signal(SignalKind::terminate())?;
-    let surgeon = inflict::Surgeon {
+    let surgeon = inject::Surgeon {
         output: &output,
         state: &state,
         members: Members::of(&output, &state)?,

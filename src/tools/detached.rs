@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use super::output::{Output, Process};
+use super::cluster_dir::{Output, Process};
 
 /// What `orrery` is called with to become such a process. Not for people, so `--help` omits it.
 pub(super) const WORD: &str = "detached";

@@ -7,7 +7,7 @@ use clap::Parser;
 
 use super::{
     chaos,
-    output::{self, Output, State, stop},
+    cluster_dir::{self, Output, State, stop},
     sla::journal::JOURNAL,
     up::{certificate_files, compose, kubernetes},
 };
@@ -28,7 +28,7 @@ struct Arguments {
         long,
         short = 'o',
         value_name = "DIR",
-        default_value = output::DIRECTORY,
+        default_value = cluster_dir::DIRECTORY,
         alias = "output-directory"
     )]
     #[arg(visible_alias = "dir")]
@@ -86,7 +86,7 @@ pub(super) fn down(output: &Output, keep_data: bool) -> anyhow::Result<String> {
 /// Returns how many ran, and how many of those had to be ended.
 pub(super) fn stop_all(output: &Output, state: &State) -> anyhow::Result<(usize, usize)> {
     let (network, members): (Vec<&str>, Vec<&str>) =
-        state.processes().partition(|name| *name == output::NETWORK);
+        state.processes().partition(|name| *name == cluster_dir::NETWORK);
     // Processes that talk to members stop before them.
     let mut counts = kubernetes::stop_all(output, state, PATIENCE)?;
     // Members before the network, so that they can tell each other.
@@ -95,7 +95,7 @@ pub(super) fn stop_all(output: &Output, state: &State) -> anyhow::Result<(usize,
         counts.0 += running.len();
         counts.1 += stop(&running, PATIENCE);
     }
-    if state.is_contained && output.path(output::COMPOSE).exists() {
+    if state.is_contained && output.path(cluster_dir::COMPOSE).exists() {
         compose::down(output, state)?;
     }
     Ok(counts)
@@ -109,7 +109,7 @@ pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<Strin
         }
         Ok(()) | Err(_) => Ok(()),
     };
-    for name in [output::DATA, output::LOGS, output::RUNNING, output::IMAGE] {
+    for name in [cluster_dir::DATA, cluster_dir::LOGS, cluster_dir::RUNNING, cluster_dir::IMAGE] {
         let path = output.path(name);
         gone(fs::remove_dir_all(&path), path)?;
     }
@@ -117,15 +117,15 @@ pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<Strin
     let files = certificate_files(state);
     // The state goes last: with it the directory is still known as one that `up` made.
     let others = [
-        output::TOPOLOGY,
+        cluster_dir::TOPOLOGY,
         JOURNAL,
-        output::CONTROL,
-        output::ENDPOINTS,
-        output::ENVIRONMENT,
-        output::API_MODEL,
-        output::COMPOSE,
-        output::STATE,
-        output::LOCK,
+        cluster_dir::CONTROL,
+        cluster_dir::ENDPOINTS,
+        cluster_dir::ENVIRONMENT,
+        cluster_dir::API_MODEL,
+        cluster_dir::COMPOSE,
+        cluster_dir::STATE,
+        cluster_dir::LOCK,
     ];
     for name in files.iter().map(String::as_str).chain(others) {
         let path = output.path(name);

@@ -10,7 +10,7 @@ use anyhow::Context;
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command};
 
-use super::output::{self, Output, State};
+use super::cluster_dir::{self, Output, State};
 
 /// How long a request may take.
 const REQUEST_TIMEOUT: &str = "--request-timeout=10s";
@@ -49,7 +49,7 @@ impl Kubectl {
         let own = state.kubernetes.as_ref().map(|plane| plane.kubectl().to_owned());
         Kubectl {
             program: own.unwrap_or("kubectl".into()),
-            cache: output.path(output::KUBERNETES).join("cache"),
+            cache: output.path(cluster_dir::KUBERNETES).join("cache"),
             kubeconfig: kubeconfig.to_owned(),
             server: None,
         }

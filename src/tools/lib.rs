@@ -3,15 +3,15 @@
 
 mod certs;
 mod chaos;
-mod cluster;
+mod cluster_dir;
 mod detached;
 mod down;
-mod kept;
 mod kubectl;
-mod output;
+mod migration;
+mod rate_limit;
 mod region;
 mod sla;
-mod throughput;
+mod supervisor;
 mod up;
 mod verify;
 mod wan;
@@ -24,8 +24,8 @@ pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 /// The tools that people run, by their names.
 pub const COMMANDS: [(&str, Tool); 10] = [
     ("certs", certs::run),
-    ("cluster", cluster::run),
-    ("throughput", throughput::run),
+    ("cluster", migration::run),
+    ("throughput", rate_limit::run),
     ("region", region::run),
     ("chaos", chaos::run),
     ("sla", sla::run),
@@ -36,8 +36,11 @@ pub const COMMANDS: [(&str, Tool); 10] = [
 ];
 
 /// Those that the tools start for themselves.
-const INTERNAL: [(&str, Tool); 3] =
-    [(detached::WORD, detached::run), (kept::WORD, kept::run), (kept::BOUND, kept::become_bound)];
+const INTERNAL: [(&str, Tool); 3] = [
+    (detached::WORD, detached::run),
+    (supervisor::WORD, supervisor::run),
+    (supervisor::BOUND, supervisor::become_bound),
+];
 
 /// The tool that a first argument asks for; `None` where it is meant for the server.
 pub fn named(word: &str) -> Option<Tool> {

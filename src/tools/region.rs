@@ -17,7 +17,7 @@ use std::{
 use clap::{Parser, Subcommand, ValueEnum};
 use tonic::{Code, Status, transport::Channel};
 
-use super::output;
+use super::cluster_dir;
 use base::{
     proto::region::{
         Account, Failback, Force as Forced, Location, RegionsConfigureRequest,
@@ -170,7 +170,7 @@ impl Arguments {
     /// What is to be printed.
     fn run(mut self) -> Result<String, Failure> {
         let format = Format::parse(&self.write_out)?;
-        output::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
+        cluster_dir::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
         let connection = &self.connection;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(failed)?;

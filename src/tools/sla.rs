@@ -2,15 +2,15 @@
 //! it.
 
 mod check;
-mod figures;
+mod diagram;
 pub(crate) mod journal;
 mod keys;
 mod page;
-mod picture;
 pub(crate) mod probe;
 mod prober;
-mod probing;
 mod run;
+mod runner;
+mod stats;
 mod summary;
 mod terminal;
 
@@ -26,7 +26,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Parser;
 
 use self::{probe::Act, prober::Plan, run::History, summary::Summary};
-use super::output::{DIRECTORY, Output};
+use super::cluster_dir::{DIRECTORY, Output};
 use base::{
     tool::{Format, Parsed, client::duration, parse},
     types::Level,
@@ -135,7 +135,7 @@ fn make(arguments: &Arguments) -> anyhow::Result<Summary> {
     let run = (&history, &summary);
     let beside = beside.as_ref().map(|(summary, history)| (history, summary));
     let runs: Vec<_> = std::iter::once(run).chain(beside).collect();
-    write(&arguments.report, "svg", &picture::svg(&runs, picture::Width::Broad))?;
+    write(&arguments.report, "svg", &diagram::svg(&runs, diagram::Width::Broad))?;
     write(&arguments.report, "html", &page::html(run, beside))?;
     Ok(summary)
 }
@@ -173,5 +173,5 @@ fn probe(arguments: &Arguments) -> anyhow::Result<History> {
         lasting: arguments.lasting,
         max_staleness: arguments.max_staleness,
     };
-    runtime.block_on(probing::probe_all(&output, &state, plan))
+    runtime.block_on(runner::probe_all(&output, &state, plan))
 }

@@ -2,11 +2,11 @@
 //! this machine. The flags of `aks-engine deploy` are taken, so that its articles' lines work.
 
 pub(crate) mod account;
+pub(crate) mod bootstrap;
 mod certificates;
 pub(crate) mod change;
 pub(crate) mod compose;
 mod files;
-pub(crate) mod founding;
 pub(crate) mod kubernetes;
 pub(crate) mod launch;
 mod log;
@@ -28,10 +28,11 @@ use clap::Parser;
 pub(super) use self::certificates::files as certificate_files;
 use self::{launch::Started, log::Log, model::Model, plan::Plan, ports::Ports};
 use super::{
-    chaos, down,
-    output::{self, Output, State},
+    chaos,
+    cluster_dir::{self, Output, State},
+    down,
 };
-use crate::throughput::{self, Change};
+use crate::rate_limit::{self, Change};
 use base::tool::{
     Parsed, parse,
     table::{Column, table},
@@ -107,7 +108,7 @@ pub(super) struct Arguments {
         long,
         short = 'o',
         value_name = "DIR",
-        default_value = output::DIRECTORY,
+        default_value = cluster_dir::DIRECTORY,
         alias = "output-directory"
     )]
     #[arg(visible_alias = "dir")]
@@ -189,9 +190,9 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for change in &budgets {
-        runtime.block_on(throughput::apply_in(output.dir(), change)).context("up: throughput")?;
+        runtime.block_on(rate_limit::apply_in(output.dir(), change)).context("up: throughput")?;
     }
-    let state = runtime.block_on(founding::as_it_leads(&output, state));
+    let state = runtime.block_on(bootstrap::as_it_leads(&output, state));
     Ok(base::tool::print(&next_steps(&arguments.output, &state)))
 }
 
@@ -222,7 +223,8 @@ fn up(arguments: &Arguments, output: &Output, log: &Log) -> anyhow::Result<State
         false => {
             let (plan, mut model) = Plan::make(arguments, Some(state.goal()), log)?;
             if arguments.api_model.is_none() {
-                model.document = output.read_json(output::API_MODEL)?.unwrap_or(model.document);
+                model.document =
+                    output.read_json(cluster_dir::API_MODEL)?.unwrap_or(model.document);
             }
             let next = (plan != *state.goal()).then(|| state.towards(&plan, arguments.port));
             next.transpose()?.map(|next| (next, model))
@@ -263,7 +265,7 @@ fn make(
     let existed = output.dir().exists();
     fs::create_dir_all(output.dir()).with_context(|| output.dir().display().to_string())?;
     let _lock = output.lock()?;
-    ensure!(!output.path(output::STATE).exists(), "{}", just_been_at_work(output));
+    ensure!(!output.path(cluster_dir::STATE).exists(), "{}", just_been_at_work(output));
     // The state comes first: if interrupted here, this leaves what `up` and `down` know.
     let written = files::write(output, &state, Some(model))
         .and_then(|()| certificates::make(output.dir(), &state));
@@ -317,8 +319,8 @@ fn bring_up(
         true => settled.context(unfinished)?,
         false => settled?,
     };
-    if matches!(account, founding::Account::Founded | founding::Account::Kept) {
-        match runtime.block_on(founding::place(output, &state)) {
+    if matches!(account, bootstrap::Account::Founded | bootstrap::Account::Kept) {
+        match runtime.block_on(bootstrap::place(output, &state)) {
             Ok(region) => log.info(&format!("The leader is in {region}")),
             // It serves all the same.
             Err(error) => log.warn(&format!("{error:#}")),
@@ -363,7 +365,7 @@ fn next_steps(output: &Path, state: &State) -> String {
     let mut text = format!("\n{}", table(headings, rows));
     let endpoints = regions.first().map(|first| state.endpoints(first)).unwrap_or_default();
     let url = endpoints.first().map(|endpoint| endpoint.url.as_str()).unwrap_or_default();
-    let at = match output == Path::new(output::DIRECTORY) {
+    let at = match output == Path::new(cluster_dir::DIRECTORY) {
         true => String::new(),
         false => format!(" --output {dir}"),
     };
@@ -375,8 +377,8 @@ fn next_steps(output: &Path, state: &State) -> String {
            put /registry/greeting hello\n  \
            {kubectl}orrery verify{at}\n  \
            orrery down{at}\n",
-        endpoints = output::ENDPOINTS,
-        environment = output::ENVIRONMENT,
+        endpoints = cluster_dir::ENDPOINTS,
+        environment = cluster_dir::ENVIRONMENT,
         kubectl = kubernetes::next_step(output, state),
     ));
     text

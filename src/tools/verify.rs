@@ -11,7 +11,7 @@ use clap::Parser;
 use serde::Serialize;
 
 use self::checks::Connections;
-use super::output::{self, Output, State};
+use super::cluster_dir::{self, Output, State};
 use base::tool::{
     Format, Parsed, parse,
     table::{Column, table},
@@ -29,7 +29,7 @@ struct Arguments {
         long,
         short = 'o',
         value_name = "DIR",
-        default_value = output::DIRECTORY,
+        default_value = cluster_dir::DIRECTORY,
         alias = "output-directory"
     )]
     #[arg(visible_alias = "dir")]

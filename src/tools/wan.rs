@@ -11,9 +11,9 @@ pub(crate) mod fault;
 pub(crate) mod matrix;
 pub(crate) mod topology;
 
-mod door;
-mod head;
-mod opening;
+mod connect_request;
+mod handshake;
+mod listener;
 mod pipe;
 mod timer;
 
@@ -38,8 +38,8 @@ use tokio::{
 };
 
 use self::{
-    door::Door,
     fault::{Faults, Link, Spot},
+    listener::Door,
     matrix::Matrix,
     topology::Topology,
 };
@@ -178,7 +178,7 @@ impl World {
 
     fn serve(self: &Arc<World>, listeners: Vec<(SocketAddr, TcpListener)>) {
         for (at, listener) in listeners {
-            tokio::spawn(door::serve(listener, at, self.clone()));
+            tokio::spawn(listener::serve(listener, at, self.clone()));
         }
     }
 

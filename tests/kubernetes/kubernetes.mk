@@ -18,7 +18,7 @@ kubernetes: ## everything that Kubernetes' programs and tests can say of the ser
 		kubernetes-scenario-small kubernetes-regions
 
 kubernetes-fields: ## write the names of the fields of Kubernetes' kinds anew, for a new release of it
-	go run -C tests ./kubernetes/fields >src/base/objects/fields.txt
+	go run -C tests ./kubernetes/fields >src/base/kubernetes/fields.txt
 
 kubernetes-storage: ## Kubernetes' own tests of its storage, on our server (7 minutes; PACKAGES=storage/etcd3 for some)
 	tests/kubernetes/storage.sh $(TESTED_BIN) $(if $(PACKAGES),'$(PACKAGES)')

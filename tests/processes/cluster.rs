@@ -3,24 +3,25 @@
 //! `ORRERY_BIN` names the server under test; a real etcd passes the same tests, which is how they
 //! prove themselves. `ORRERY_FAULT_ROUNDS` says how often each fault is repeated.
 
+mod address_change;
 mod big_restart;
 mod cancelled;
 mod catch_up;
 mod check;
+mod connection_limit;
 mod corruption;
-mod crowd;
 mod discovery;
 mod divergence;
 mod force_new_cluster;
 mod fragments;
 mod full_disk;
 mod http_limits;
+mod invalid_requests;
 mod kills;
 mod leases;
 mod limits;
 mod lists;
 mod membership;
-mod moved;
 mod no_leader;
 mod peer_ca;
 mod permissions;
@@ -32,6 +33,5 @@ mod terms;
 mod timing;
 mod traffic;
 mod watchers;
-mod wrong_requests;
 
 use testkit::members;

@@ -2,7 +2,7 @@
 //! behind.
 
 mod golden;
-mod refusals;
+mod invalid_input;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -13,11 +13,11 @@ use std::{
 };
 
 use base::proto::etcdserverpb::{DowngradeRequest, maintenance_client::MaintenanceClient};
+use invalid_input::{only_line, refuses};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use refusals::{only_line, refuses};
 use tempfile::TempDir;
 
 /// The binary in an empty directory, without variables of etcd's.

@@ -5,33 +5,33 @@
 //! `ORRERY_CONFORMANCE` names scripts, and `ORRERY_CONFORMANCE_RECORD` those that etcd's answers
 //! are written into.
 
-mod answer;
 mod auth;
+mod differential;
+mod disruption;
 mod machine;
-mod observed;
+mod observer;
+mod offsets;
 mod print;
 mod program;
 mod random_txn;
 mod request;
+mod response;
 mod run;
 mod script;
 mod server;
-mod shift;
 mod shrink;
-mod turmoil;
-mod twins;
+mod tokens;
 mod txn;
 mod watch_stream;
-mod words;
 
 use std::{env, fs, time::Duration};
 
+use disruption::Turmoil;
 use members::{Cluster, Setup};
 use run::{Outcome, Peace};
 use script::{Case, Exchange, Script};
 use server::Server;
 use testkit::{machine::announce, members, peers::etcd};
-use turmoil::Turmoil;
 
 #[test]
 fn the_state_machine_answers_as_the_scripts_say() {
@@ -105,7 +105,7 @@ async fn random_programs_are_answered_as_by_etcd() {
     };
     let time = Duration::from_secs(number("ORRERY_FUZZ_SECONDS", 20));
     let first_seed = number("ORRERY_FUZZ_SEED", 1);
-    twins::Search { etcd, first_seed, time }.run().await;
+    differential::Search { etcd, first_seed, time }.run().await;
 }
 
 /// A cluster and a connection to the member that is asked: one that does not lead, if it can be.

@@ -3,7 +3,7 @@
 //! `src/base/region/`.
 
 mod cancelled;
-mod may_lead;
+mod eligibility;
 mod recovery;
 mod roles;
 mod witness;
@@ -29,8 +29,8 @@ use base::proto::{
         regions_client::RegionsClient,
     },
 };
+use eligibility::until_patient;
 use etcd_client::{Client, GetOptions};
-use may_lead::until_patient;
 use members::{Cluster, Setup};
 use testkit::members;
 use tokio::{task::JoinHandle, time::sleep};

@@ -1,11 +1,11 @@
 //! `orrery up`, `verify` and `down`, and the network between regions, as people meet them.
 
 mod etcd;
+mod invalid_input;
 mod kubernetes;
 mod measure;
 mod policy;
 mod recovery;
-mod refusals;
 mod resize;
 mod roles;
 

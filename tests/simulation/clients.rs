@@ -29,7 +29,7 @@ use server::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    door::{Door, Reply, Request, Trouble},
+    endpoint::{Door, Reply, Request, Trouble},
     history::{Fate, History, Lease, Read, Watcher, Write},
     machine::{MEMBERS, Roles},
 };

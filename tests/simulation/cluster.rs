@@ -17,8 +17,8 @@ use std::{
 
 use super::{
     coverage::Coverage,
-    lies::Lie,
     machine::{Broken, VOTERS, WITH_A_WITNESS},
+    mutants::Lie,
     world::{Finding, Report, joining, run},
 };
 
@@ -78,7 +78,7 @@ fn three_members_under_faults_keep_every_promise() {
 
 #[test]
 fn a_member_that_joins_again_under_faults_keeps_every_promise() {
-    check_promises(joining::run, SEEDS_WITH_A_JOIN);
+    check_promises(join::run, SEEDS_WITH_A_JOIN);
 }
 
 #[test]

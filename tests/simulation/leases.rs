@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::{
     clients::{Shared, put},
-    door::{Reply, Request},
+    endpoint::{Reply, Request},
     history::History,
     machine::{Broken, Death, MEMBERS, VOTERS},
     world::World,

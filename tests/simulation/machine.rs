@@ -1,8 +1,7 @@
 //! A machine of the simulation: a disk that outlives its member, and a member that can be killed,
 //! made to stand still, and started again.
 
-#[path = "wipes.rs"]
-mod wipes;
+mod disk_loss;
 
 use std::{
     cell::RefCell,
@@ -31,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 use testkit::directory::take_image;
 
 use super::{
-    door::{self, Door},
-    lies::{Flattery, Lie},
+    endpoint::{self, Door},
+    mutants::{Flattery, Lie},
     network::{Card, Orders},
 };
 
@@ -97,7 +96,7 @@ pub(crate) struct Machine {
     noted: Arc<Mutex<Format>>,
     /// What the member's cluster is, if it was told to go on without the others.
     pub recovery: Option<Recovery>,
-    pub joining: wipes::Joining,
+    pub joining: disk_loss::Joining,
     /// It has been made that.
     is_recovered: bool,
     random: StdRng,
@@ -167,7 +166,7 @@ impl Machine {
             program: Format::FIRST,
             noted: Arc::default(),
             recovery: None,
-            joining: wipes::Joining::default(),
+            joining: disk_loss::Joining::default(),
             is_recovered: false,
             random,
             role,
@@ -194,7 +193,7 @@ impl Machine {
 
     pub(crate) fn start(&mut self, now: u64) {
         if self.broken == Broken::VoteForgotten && self.image > 0 {
-            self.files = super::lies::without_vote(&self.files, self.random.random());
+            self.files = super::mutants::without_vote(&self.files, self.random.random());
         }
         self.first_generation = self.generation();
         let gone = CancellationToken::new();
@@ -419,7 +418,7 @@ async fn want_format(node: server::node::Node, newest: Format) {
 
 async fn live(
     options: impl Future<Output = Options>,
-    requests: door::Requests,
+    requests: endpoint::Requests,
     shared: Arc<Mutex<Shared>>,
 ) {
     let options = Box::pin(options).await;
@@ -429,7 +428,7 @@ async fn live(
         Ok(running) => {
             let running = Arc::new(running);
             shared.lock().unwrap().running = Some(running.clone());
-            tokio::spawn(door::serve(running.node.clone(), requests));
+            tokio::spawn(endpoint::serve(running.node.clone(), requests));
             tokio::spawn(want_format(running.node.clone(), newest));
             let ended = running.ended().await;
             if let Ended::Recovering(recovery) = &ended {

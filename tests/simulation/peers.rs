@@ -18,7 +18,7 @@ use futures::{
 use server::raft::{
     PAYLOAD_BYTES_MAX,
     message::{AppendReply, AppendRequest, Failed, Reply, Request, SnapshotReply},
-    peers::{
+    transport::{
         AppendRequests, Arriving, Gate, Handler, Identity, Options, PeerError, Peers, Refusal,
     },
 };

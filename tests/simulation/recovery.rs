@@ -10,7 +10,7 @@ use server::node::{Error, Freshness, NotRecovered};
 
 use super::{
     clients::put,
-    door::{Reply, Request, Trouble},
+    endpoint::{Reply, Request, Trouble},
     history::History,
     machine::{Broken, Death, ELECTION, MEMBERS, VOTERS},
     world::World,

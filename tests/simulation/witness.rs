@@ -11,10 +11,10 @@ use server::node::Freshness;
 
 use super::{
     clients::{Shared, put},
-    door::{Reply, Request},
+    endpoint::{Reply, Request},
     history::History,
-    lies::Lie,
     machine::{Broken, Death, WITH_A_WITNESS, log_options},
+    mutants::Lie,
     world::World,
 };
 

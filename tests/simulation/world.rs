@@ -1,12 +1,8 @@
 //! A run: machines, network, clients and faults, one millisecond after the other, from one seed.
 
-#[path = "budgets.rs"]
-mod budgets;
-#[path = "joining.rs"]
-pub(crate) mod joining;
-#[path = "strikes.rs"]
-mod strikes;
-#[path = "upgrades.rs"]
+mod inject;
+pub(crate) mod join;
+mod rate_limit;
 mod upgrades;
 
 use std::{
@@ -30,10 +26,9 @@ use server::node::Role;
 use tokio::runtime::{Builder, RngSeed, Runtime};
 
 use super::{
-    check, clients,
+    check, clients, convergence,
     coverage::Coverage,
-    door::Door,
-    ending,
+    endpoint::Door,
     history::History,
     machine::{self, Broken, Death, MEMBERS, Machine, Roles, STEP, host},
     nemesis::Nemesis,
@@ -246,7 +241,7 @@ impl World {
         let outcome = Arc::new(Mutex::new(None));
         let (told, shared) = (outcome.clone(), self.shared.clone());
         self.clients.spawn(async move {
-            let ended = ending::wait(shared, work).await;
+            let ended = convergence::wait(shared, work).await;
             *told.lock().unwrap() = Some(ended);
         });
         while outcome.lock().unwrap().is_none() {

@@ -5,9 +5,9 @@ use tokio::process::Command;
 
 use super::Figures;
 use crate::{
-    figure::{Figure, Unit},
     keys::Keys,
-    stage::Stage,
+    measurement::{Figure, Unit},
+    testbed::Stage,
 };
 use testkit::members::Setup;
 

@@ -7,10 +7,10 @@ use tokio::time::sleep;
 
 use super::Figures;
 use crate::{
-    figure::{Figure, Target, Unit},
     keys::Keys,
     load,
-    stage::{Run, Stage},
+    measurement::{Figure, Target, Unit},
+    testbed::{Run, Stage},
     usage::{Disk, dirtied_bytes},
 };
 use testkit::members::Setup;

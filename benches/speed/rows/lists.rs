@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::Figures;
 use crate::{
-    figure::Target,
     keys::{Keys, PAGE_KEYS},
     load,
-    stage::Stage,
+    measurement::Target,
+    testbed::Stage,
 };
 use base::proto::etcdserverpb::RangeRequest;
 use testkit::members::Setup;

@@ -7,10 +7,10 @@ use tokio::time::sleep;
 use super::Figures;
 use crate::{
     connection::Connection,
-    figure::{Figure, Target, Unit},
     keys::{self, Keys},
     load,
-    stage::{Run, Stage},
+    measurement::{Figure, Target, Unit},
+    testbed::{Run, Stage},
 };
 use testkit::members::Setup;
 

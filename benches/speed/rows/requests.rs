@@ -6,10 +6,10 @@ use tokio::time::sleep;
 
 use super::Figures;
 use crate::{
-    figure::{Figure, Target, Unit},
     keys::{self, Keys, Objects},
     load,
-    stage::{Cost, Stage},
+    measurement::{Figure, Target, Unit},
+    testbed::{Cost, Stage},
 };
 use base::proto::etcdserverpb::RangeRequest;
 use testkit::members::Setup;

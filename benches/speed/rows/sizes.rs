@@ -11,9 +11,9 @@ use super::{
 };
 use crate::{
     connection::Connection,
-    figure::{Figure, Target, Unit},
     keys::{Keys, Objects, PAGE_KEYS, RANGE},
-    stage::{Run, Stage},
+    measurement::{Figure, Target, Unit},
+    testbed::{Run, Stage},
 };
 use base::proto::etcdserverpb::RangeRequest;
 use testkit::members::Setup;

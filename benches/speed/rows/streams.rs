@@ -13,10 +13,10 @@ use prost::Message;
 use super::Figures;
 use crate::{
     connection::{Call, Connection},
-    figure::{Figure, Target, Unit},
     keys::{Keys, PUT},
     load,
-    stage::Stage,
+    measurement::{Figure, Target, Unit},
+    testbed::Stage,
 };
 use base::proto::{
     etcdserverpb::{

@@ -7,18 +7,18 @@
 #[path = "../../../src/server/backup"]
 #[allow(dead_code, reason = "nothing is written or restored here")]
 mod server {
+    mod encryption;
     mod entries;
     mod history;
     mod inventory;
-    mod line;
     mod name;
     mod plan;
-    mod seal;
-    mod stretch;
-    mod times;
+    mod replay_range;
+    mod time_lookup;
+    mod timeline;
 
-    pub(super) use self::{history::History, stretch::Goal};
-    use self::{line::Line, name::Name, stretch::Stretch};
+    pub(super) use self::{history::History, replay_range::Goal};
+    use self::{name::Name, replay_range::Stretch, timeline::Line};
     use crate::stand_in::backup::{Error, Target};
     use base::proto::care::BackupPiece;
 
@@ -28,7 +28,7 @@ mod server {
         change: impl FnOnce(&mut Vec<u8>),
     ) -> Option<BackupPiece> {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/token/ec.key");
-        let key = seal::Key::read(file.as_ref()).expect("any long file is a key");
+        let key = encryption::Key::read(file.as_ref()).expect("any long file is a key");
         let mut object = Vec::from(key.seal("name", piece));
         change(&mut object);
         key.open("name", object.into()).ok()

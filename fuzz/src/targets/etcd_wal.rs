@@ -3,7 +3,7 @@
 //! An input is the index after which entries are wanted, then steps that write the files. Records
 //! get correct checksums, so that the reader looks inside them; other steps add raw bytes.
 
-#[path = "../../../src/server/exchange"]
+#[path = "../../../src/server/etcd_format"]
 #[allow(dead_code, reason = "only the entries are checked here")]
 mod server {
     mod wal;

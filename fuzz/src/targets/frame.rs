@@ -19,7 +19,7 @@ use crate::{
     raft::{
         frame::{self, Decoder, Frame, HEADER_BYTES},
         message::{Message, Reply, Request},
-        peers::handshake::{self, Answer, Hello, Lane, MAGIC, Opening, Refusal},
+        transport::handshake::{self, Answer, Hello, Lane, MAGIC, Opening, Refusal},
     },
 };
 use base::{

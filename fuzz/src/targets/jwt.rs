@@ -3,7 +3,7 @@
 //! The first byte chooses what the rest is: an edit of a valid token, which must invalidate it;
 //! the header and the claims of a correctly signed token; or a key in DER.
 
-#[path = "../../../src/server/node/credentials"]
+#[path = "../../../src/server/node/auth"]
 #[allow(dead_code, reason = "errors are not explained here")]
 mod server {
     pub(super) mod jwt;

@@ -25,7 +25,7 @@ use tower::{Layer, ServiceExt, service_fn};
 use super::Script;
 use crate::{
     grpc::{
-        gate::{self, Gate, ShortWay},
+        interceptor::{self, Gate, ShortWay},
         method,
         readiness::Readiness,
         require_leader::Leadership,
@@ -131,7 +131,7 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
         })
     });
     let short = ShortWay::new(gate.clone(), Arc::new(checked::Checked(settings)));
-    let gated = from_fn_with_state(gate, gate::pass).layer(service);
+    let gated = from_fn_with_state(gate, interceptor::pass).layer(service);
     let _ = block_on(gated.clone().oneshot(request()));
     match short.take(request()) {
         Ok(answering) => drop(block_on(answering)),

@@ -92,7 +92,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::check::sketch::{fail, info, ok, sequence, simulate, unknown, valid, violated};
+    use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
     fn read(balances: Value) -> Step {
         ok("read", json!(null), balances)

@@ -93,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::check::sketch::{fail, info, ok, sequence, simulate, unknown, valid, violated};
+    use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
     fn add(amount: i64) -> Step {
         ok("add", json!(amount), json!(null))

@@ -156,7 +156,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::check::sketch::{fail, info, mutated, ok, sequence, unknown, valid, violated};
+    use crate::check::fixtures::{fail, info, mutated, ok, sequence, unknown, valid, violated};
 
     fn campaign(value: &str, revision: i64) -> Step {
         let key = format!("election/{revision}");

@@ -185,7 +185,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::check::sketch::ok;
+    use crate::check::fixtures::ok;
 
     #[test]
     fn looking_at_nothing_is_no_pass() {

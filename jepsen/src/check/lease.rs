@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use base::proto::mvccpb::event::EventType;
 
-use super::{Checked, Verdict, replay::story::Story};
+use super::{Checked, Verdict, replay::revision_log::Story};
 use crate::history::{Answer, History, Nanos, Outcome, Request};
 
 /// How far a lease may outlive its time to live, counted from the last attempt to renew it: a

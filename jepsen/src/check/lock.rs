@@ -144,7 +144,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::check::sketch::{
+    use crate::check::fixtures::{
         fail, info, mutated, ok, sequence, simulate, unknown, valid, violated,
     };
 

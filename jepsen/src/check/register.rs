@@ -168,7 +168,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::check::sketch::{fail, info, mutated, ok, sequence, unknown, valid, violated};
+    use crate::check::fixtures::{fail, info, mutated, ok, sequence, unknown, valid, violated};
 
     fn read(value: Value, version: i64, modified: i64) -> Step {
         let result = json!({"value": value, "version": version, "mod": modified});

@@ -7,7 +7,7 @@
 
 mod explain;
 mod order;
-pub(super) mod story;
+pub(super) mod revision_log;
 
 use base::proto::{
     command::command::Operation,
@@ -25,7 +25,7 @@ use crate::{
     server::Kind,
 };
 use explain::Explained;
-use story::Story;
+use revision_log::Story;
 
 /// Prefix of the names of the watchers that see everything from the beginning.
 pub const RECORD: &str = "record";

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
     use crate::check::{
         Verdict,
-        sketch::{fail, fault, info, mutated, ok, sequence, simulate, unknown, valid, violated},
+        fixtures::{fail, fault, info, mutated, ok, sequence, simulate, unknown, valid, violated},
     };
 
     fn write(value: i64) -> Step {

@@ -155,7 +155,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::check::sketch::{fail, info, ok, sequence, simulate, unknown, valid, violated};
+    use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
     fn add(value: i64) -> Step {
         ok("add", json!(value), json!(null))

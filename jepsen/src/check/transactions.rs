@@ -227,7 +227,7 @@ mod tests {
     use rand::Rng;
 
     use super::*;
-    use crate::check::sketch::{fail, info, ok, sequence, simulate, unknown, valid, violated};
+    use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
     /// A transaction from its result; its request is the same without the values that were read.
     fn txn(told: Value) -> Step {

@@ -13,7 +13,7 @@ use base::{
 };
 use bytes::Bytes;
 
-use super::{Checked, Verdict, replay::story::Story};
+use super::{Checked, Verdict, replay::revision_log::Story};
 use crate::history::{History, Watch};
 
 pub fn check(history: &History) -> Checked {

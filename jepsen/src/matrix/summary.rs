@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     check::{Checked, Verdict},
-    figures::{self, Counts, Operation, Quantiles, operations, seconds},
     history::{Fault, History, Kind, Nanos},
+    stats::{self, Counts, Operation, Quantiles, operations, seconds},
 };
 
 pub use markdown::results_markdown;
@@ -100,7 +100,7 @@ impl From<&Fault> for CellFault {
     fn from(fault: &Fault) -> CellFault {
         CellFault {
             name: fault.name.clone(),
-            recovery_s: figures::recovery(fault).map(seconds),
+            recovery_s: stats::recovery(fault).map(seconds),
             outage_s: seconds(fault.outage),
             hit_leader: fault.hit_leader,
             took_effect: fault.evidence.is_some(),
@@ -118,7 +118,7 @@ impl Cell {
         let milliseconds = |pick: fn(Quantiles) -> Nanos| {
             latency.map(|quantiles| (seconds(pick(quantiles)) * 1e6).round() / 1e3)
         };
-        let rate = ok().count() as f64 / figures::working_seconds(history);
+        let rate = ok().count() as f64 / stats::working_seconds(history);
         Cell {
             server: run.server.clone(),
             workload: run.workload.clone(),
@@ -126,11 +126,11 @@ impl Cell {
             seed: run.seed,
             members: run.members,
             duration_s: seconds(run.duration),
-            verdict: Standing::from(&figures::overall(checked)),
+            verdict: Standing::from(&stats::overall(checked)),
             checked: checked.to_vec(),
             steps: Counts::of(&operations),
             calls: history.calls.len() as u64,
-            leaders_lost: figures::leaders_lost(history),
+            leaders_lost: stats::leaders_lost(history),
             faults: history.faults.iter().map(CellFault::from).collect(),
             p50_ms: milliseconds(|it| it.p50),
             p99_ms: milliseconds(|it| it.p99),

@@ -10,7 +10,7 @@ use crate::{
     history::MemberIndex,
     world::{
         Side, Weather,
-        busy::Busy,
+        cpu_load::Busy,
         packets::{Packets, Treatment},
     },
 };

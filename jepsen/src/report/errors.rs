@@ -9,8 +9,8 @@ use orrery_plot::{
 };
 
 use crate::{
-    figures::seconds,
     history::{Call, History, Nanos, Outcome},
+    stats::seconds,
 };
 
 /// Most rows; rarer messages are only counted.

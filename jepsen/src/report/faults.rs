@@ -7,8 +7,8 @@ use orrery_plot::{
 };
 
 use crate::{
-    figures::{self, seconds},
     history::{Fault, History},
+    stats::{self, seconds},
 };
 
 /// What kind of thing was broken. Each has a lane and a colour of its own, as in Jepsen.
@@ -164,7 +164,7 @@ fn members(fault: &Fault) -> String {
 }
 
 fn said(fault: &Fault) -> String {
-    let recovered = figures::recovery(fault)
+    let recovered = stats::recovery(fault)
         .map_or("not recovered".to_owned(), |it| format!("recovered after {}", show(it)));
     format!(
         "{} (members: {}), {} s to {} s, {recovered}\n{}",
@@ -186,8 +186,8 @@ pub(super) fn write(html: &mut String, history: &History) {
         html.push_str("<p>Nothing was broken.</p></section>\n");
         return;
     }
-    let recoveries = history.faults.iter().filter_map(figures::recovery);
-    if let Some(all) = figures::Quantiles::of(recoveries) {
+    let recoveries = history.faults.iter().filter_map(stats::recovery);
+    if let Some(all) = stats::Quantiles::of(recoveries) {
         let _ = writeln!(
             html,
             "<p>From the end of a fault to the next acknowledged write: p50 {}, max {}.</p>",
@@ -229,7 +229,7 @@ fn row(fault: &Fault) -> Vec<String> {
         escape(&members(fault)),
         at(fault.began),
         at(fault.ended),
-        figures::recovery(fault).map_or_else(never, show),
+        stats::recovery(fault).map_or_else(never, show),
         escape(&fault.detail),
         fault.evidence.as_deref().map_or_else(no_evidence, escape),
     ]

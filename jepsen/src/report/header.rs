@@ -10,8 +10,8 @@ use orrery_plot::{
 use super::{Links, verdicts};
 use crate::{
     check::{Checked, Verdict},
-    figures::{self, Counts, Quantiles, operations, seconds},
     history::{History, Kind, Run},
+    stats::{self, Counts, Quantiles, operations, seconds},
 };
 
 /// Most characters of a proof on the first screen; all of it is further down.
@@ -73,7 +73,7 @@ fn command(run: &Run) -> String {
 }
 
 fn banner(html: &mut String, history: &History, checked: &[Checked]) {
-    let overall = figures::overall(checked);
+    let overall = stats::overall(checked);
     let word = verdicts::word(&overall);
     let names = |wanted: &str| {
         let those = checked.iter().filter(|one| verdicts::word(&one.verdict) == wanted);
@@ -110,10 +110,10 @@ fn facts(html: &mut String, history: &History) {
     let operations = operations(history);
     let counts = Counts::of(&operations);
     let ok = operations.iter().filter(|operation| operation.kind == Kind::Ok);
-    let latency = Quantiles::of(ok.map(figures::Operation::took));
+    let latency = Quantiles::of(ok.map(stats::Operation::took));
     let show = |nanos| Unit::Latency.show(seconds(nanos));
-    let rate = counts.ok as f64 / figures::working_seconds(history);
-    let recoveries: Vec<_> = history.faults.iter().map(figures::recovery).collect();
+    let rate = counts.ok as f64 / stats::working_seconds(history);
+    let recoveries: Vec<_> = history.faults.iter().map(stats::recovery).collect();
     let slowest = recoveries.iter().flatten().max().map_or("–".to_owned(), |it| show(*it));
     let never = recoveries.iter().filter(|recovery| recovery.is_none()).count();
     let healed = history.ending.healed_in.map_or("not in time".to_owned(), show);
@@ -139,7 +139,7 @@ fn facts(html: &mut String, history: &History) {
             let leaders = history.faults.iter().filter(|fault| fault.hit_leader).count();
             format!("{leaders} hit the leader")
         }),
-        ("leaders lost", figures::leaders_lost(history).to_string(), String::new()),
+        ("leaders lost", stats::leaders_lost(history).to_string(), String::new()),
         (
             "slowest recovery",
             slowest,

@@ -10,8 +10,8 @@ use orrery_plot::{
 
 use super::throughput::window;
 use crate::{
-    figures::{self, Counts, Operation, Quantiles, operations, seconds},
     history::{History, Kind},
+    stats::{self, Counts, Operation, Quantiles, operations, seconds},
 };
 
 /// How many dots of a kind have a tooltip: the slowest.
@@ -27,7 +27,7 @@ pub(super) const KINDS: [(Kind, &str, &str, Marks); 3] = [
 pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     let operations = operations(history);
     html.push_str("<section id=\"latency\"><h2>Latency</h2>\n");
-    let x = Axis::time(seconds(figures::end(history)));
+    let x = Axis::time(seconds(stats::end(history)));
     let y = Axis::fitted("latency", Scale::Logarithmic, Unit::Latency);
     let scatter = Chart {
         title: "Latency of every operation over time, by how it ended".to_owned(),

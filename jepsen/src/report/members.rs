@@ -8,8 +8,8 @@ use orrery_plot::{
 };
 
 use crate::{
-    figures::{self, seconds},
     history::{Ending, History, MemberIndex, MemberState, Nanos, Sample},
+    stats::{self, seconds},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
         html.push_str("<p>Nobody looked at the members.</p></section>\n");
         return;
     }
-    let end = figures::end(history);
+    let end = stats::end(history);
     let rows = members.iter().map(|(member, samples)| Row {
         label: format!("member {member}"),
         segments: stretches(samples, end).iter().map(segment).collect(),

@@ -6,8 +6,8 @@ use orrery_plot::{Axis, Backdrop, Chart, Marks, PALETTE, Point, Scale, Series, U
 
 use super::latency::KINDS;
 use crate::{
-    figures::{self, Operation, operations, seconds},
     history::{History, Kind},
+    stats::{self, Operation, operations, seconds},
 };
 
 /// About how many windows make a line that is neither coarse nor only noise.
@@ -17,7 +17,7 @@ const MOST_FUNCTIONS: usize = 7;
 
 /// Seconds to average over: a round number, at least one.
 pub(super) fn window(history: &History) -> f64 {
-    let wanted = seconds(figures::end(history)) / WINDOWS;
+    let wanted = seconds(stats::end(history)) / WINDOWS;
     let round = [1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0];
     round.into_iter().find(|window| *window >= wanted).unwrap_or(wanted.ceil())
 }
@@ -25,7 +25,7 @@ pub(super) fn window(history: &History) -> f64 {
 pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     let operations = operations(history);
     let window = window(history);
-    let end = seconds(figures::end(history));
+    let end = seconds(stats::end(history));
     let chart = |title: &str, series| Chart {
         title: title.to_owned(),
         height: 220.0,

@@ -10,8 +10,8 @@ use orrery_plot::{
 
 use super::faults;
 use crate::{
-    figures::{self, seconds},
     history::{History, Kind, Nanos, Process, Step},
+    stats::{self, seconds},
 };
 
 /// Most operations that are shown, from the first on. A browser has one element for each.
@@ -209,7 +209,7 @@ fn said(number: usize, step: &Step) -> String {
     if step.revision != 0 {
         let _ = write!(said, "\nrevision {}", step.revision);
     }
-    let took = figures::seconds(step.ended.saturating_sub(step.began));
+    let took = stats::seconds(step.ended.saturating_sub(step.began));
     let (began, ended) = (seconds(step.began), seconds(step.ended));
     let _ = write!(said, "\n{began:.4} s to {ended:.4} s: {}", Unit::Latency.show(took));
     said

@@ -8,9 +8,9 @@ use bytes::Bytes;
 
 use super::{
     Error, File,
+    directory::Folder,
     extents::{Extent, Extents},
-    folder::Folder,
-    outline::{Outline, after},
+    metadata::{Outline, after},
     record::{self, ALIGNMENT, Frame, MARK_BYTES, RECORD_HEADER_BYTES, Record},
     segment::{Active, End, HEADER_BYTES, Header, Segment},
 };

@@ -11,7 +11,7 @@ use crc32c::crc32c;
 
 use super::{
     Error, File, State,
-    outline::Outline,
+    metadata::Outline,
     record::{self, MARK_BYTES, Malformed, Mark, Record},
 };
 

@@ -4,12 +4,12 @@ use std::{io, sync::Arc};
 
 use super::{
     Entry, Flushed,
+    directory::Folder,
     extents::Extent,
-    folder::Folder,
-    outline::{Outline, after},
+    metadata::{Outline, after},
     record::{self, Record},
     segment::Active,
-    shared::{Effect, Request, Shared, Work},
+    state::{Effect, Request, Shared, Work},
 };
 use crate::types::LogId;
 

@@ -10,7 +10,9 @@ use rustls::{
     sign::SingleCertAndKey,
 };
 
-use super::{Error, Files, Protocol, Trust, anybody, chain::Authorities, read, verifier::Verifier};
+use super::{
+    Error, Files, Protocol, Trust, chain::Authorities, read, skip_verify, verifier::Verifier,
+};
 
 fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let cipher_suites = protocol.suites.supported();
@@ -48,7 +50,7 @@ pub(super) fn client_config(files: &Files) -> Result<ClientConfig, Error> {
         .with_protocol_versions(&files.protocol.versions.supported())?;
     let verifier: Arc<dyn ServerCertVerifier> = match files.trust {
         Trust::File(_) | Trust::System => Arc::new(verifier(files, &provider)?),
-        Trust::Anybody => Arc::new(anybody::Accept::new(&provider)),
+        Trust::Anybody => Arc::new(skip_verify::Accept::new(&provider)),
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let (cert_flag, key_flag) = match files.dialling {

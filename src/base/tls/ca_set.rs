@@ -13,7 +13,7 @@
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
-use super::{Authority, Error, make::write, read};
+use super::{Authority, Error, generate::write, read};
 
 /// The file for `--trusted-ca-file`.
 pub const CLIENT_CA_FILE: &str = "client-ca.crt";

@@ -3,8 +3,8 @@
 //! what it makes of many shapes.
 
 mod certificate;
+mod crl;
 mod names;
-mod revoked;
 mod signature;
 
 use chrono::{DateTime, SecondsFormat};
@@ -12,7 +12,7 @@ use rustls::pki_types::{SignatureVerificationAlgorithm, UnixTime};
 use x509_parser::x509::X509Version;
 
 pub use certificate::Certificate;
-pub use revoked::List;
+pub use crl::List;
 pub use signature::Signatures;
 
 /// Most candidates for an issuer that are looked at for one certificate, as in Go. The other side

@@ -1,7 +1,7 @@
 //! Handshakes in memory, with certificates made for the test.
 
-mod authority;
-pub(super) mod shapes;
+mod existing_ca;
+pub(super) mod fixtures;
 
 use std::io::{Read, Write};
 

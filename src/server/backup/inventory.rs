@@ -3,7 +3,7 @@
 
 use super::{
     Error, Line, Name,
-    line::{HISTORY, PARTS, TRIALS, reach},
+    timeline::{HISTORY, PARTS, TRIALS, reach},
 };
 
 /// Consecutive states for which no object is missing.

@@ -2,7 +2,7 @@
 
 use super::{
     Error, Line,
-    line::{CHECKPOINTS, HISTORY, LOG, PARTS, TRIALS},
+    timeline::{CHECKPOINTS, HISTORY, LOG, PARTS, TRIALS},
 };
 
 /// A state is too old only if both the wall clock and the leaders' monotonic clocks say so.

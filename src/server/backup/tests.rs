@@ -93,7 +93,8 @@ impl Scene {
         };
         let name = Name::at(&mark(last), 1).with((first, last), 1);
         self.line.put_piece((&self.folder, &name), piece).await.unwrap();
-        let folder = self.dir.path().join("backup").join(self.line.path(line::LOG, &self.folder));
+        let folder =
+            self.dir.path().join("backup").join(self.line.path(timeline::LOG, &self.folder));
         folder.join(name.to_string())
     }
 
@@ -281,7 +282,7 @@ async fn pruning_leaves_every_state_since_its_time_and_the_proven_one() {
     assert_eq!(scene.at(1000).await, Some(2));
     scene.prune(9000, u64::MAX, 12).await;
     assert_eq!([scene.at(7000).await, scene.at(9000).await], [None, Some(10)]);
-    assert_eq!(scene.line.names(line::LOG).await.unwrap().len(), 2);
+    assert_eq!(scene.line.names(timeline::LOG).await.unwrap().len(), 2);
     scene.prune(i64::MAX, u64::MAX, 8).await;
     assert_eq!(scene.line.checkpoints().await.unwrap().len(), 2);
     let old = scene.line.clone();

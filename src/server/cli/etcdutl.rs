@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{Parser, Subcommand};
 
 use super::snapshot::{self, Offline, Output};
-use crate::{exchange, grpc::version};
+use crate::{etcd_format, grpc::version};
 use base::{
     data_dir::DataDir,
     tool::{
@@ -116,7 +116,7 @@ fn ours(command: &str, data_dir: &str) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Error, "required flag(s) \"data-dir\" not set"));
     }
     let path = std::path::Path::new(data_dir);
-    if exchange::find(path).is_some() {
+    if etcd_format::find(path).is_some() {
         return Err(failed(format!(
             "{data_dir} holds data of etcd, which is never changed; {command} it with etcd's own \
              etcdutl, or import it with `etcdutl snapshot restore {data_dir} --data-dir NEW`"

@@ -4,11 +4,11 @@ use std::{path::PathBuf, time::UNIX_EPOCH};
 
 use clap::Args;
 
-use super::identity::founders;
+use super::serve::identity::founders;
 use crate::{
-    cluster::ids,
     config::{ClusterState, Founding, Url},
-    exchange::{Origin, Restored},
+    etcd_format::{Origin, Restored},
+    membership::ids,
     raft,
 };
 use base::{

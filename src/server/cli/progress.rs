@@ -10,7 +10,7 @@ const SHOWN_AFTER: Duration = Duration::from_secs(2);
 /// Bytes between two looks at the clock.
 const STEP_BYTES: u64 = 1 << 20;
 
-pub(super) struct Progress {
+pub(crate) struct Progress {
     bar: ProgressBar,
     start: Instant,
     is_shown: bool,

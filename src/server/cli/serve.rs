@@ -1,6 +1,20 @@
 //! Running one member: everything around the server itself, from the first check to the last
 //! signal.
 
+pub(crate) mod adopt;
+pub(crate) mod auto_rejoin;
+pub(crate) mod consistency;
+pub(crate) mod credentials;
+pub(crate) mod discovery;
+pub(crate) mod exit;
+pub(crate) mod features;
+pub(crate) mod identity;
+pub(crate) mod listeners;
+pub(crate) mod maintenance;
+pub(crate) mod member;
+pub(crate) mod ports;
+pub(crate) mod wal_dir;
+
 use std::{
     convert::Infallible, future::Future, net::IpAddr, path::Path, process::ExitCode, time::Duration,
 };
@@ -15,21 +29,17 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{
-    adopt, credentials,
-    ended::{Then, next, refuse_diverged},
-    healing::{self, Look},
-    member::{self, PeerTls, Serving, Tls},
-    wal_dir,
-};
+use auto_rejoin::Look;
+use exit::{Then, next, refuse_diverged};
+use member::{PeerTls, Serving, Tls};
 
 use crate::{
     config::{self, Address, Config, ListenUrl, Listeners, Url, Warning},
-    exchange,
+    etcd_format,
     grpc::version::SERVER,
     node::{
-        care,
-        credentials::{JwtError, Options as Credentials},
+        admin,
+        auth::{JwtError, Options as Credentials},
     },
     raft::Threads,
 };
@@ -85,7 +95,7 @@ fn start(
     }
     // Everything that can be refused is refused before anything is written.
     let dir = &config.data_dir;
-    let is_of_etcd = config.settings.adopt_etcd_data && exchange::find(dir).is_some();
+    let is_of_etcd = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
     if !DataDir::holds_member(dir) && !is_of_etcd && !adopt::is_adopted(dir) && !config.care.joins()
     {
         config.discovery.check(config.founding.state)?;
@@ -94,7 +104,7 @@ fn start(
     }
     check_files(&config)?;
     let credentials = credentials::load(&config)?;
-    healing::options(&config)?;
+    auto_rejoin::options(&config)?;
     check_ports(&config)?;
     adopt::set_aside(&config)?;
     // Reads FAILPOINTS; does nothing except in a build for tests.
@@ -103,16 +113,16 @@ fn start(
         warn!(name, what, "broken on purpose, by FAILPOINTS");
     }
     loop {
-        healing::mend(&config, Look::Glance)?;
+        auto_rejoin::mend(&config, Look::Glance)?;
         let then = live(&config, credentials.clone(), traces.is_some());
         let has_failed =
             then.as_ref().ok().is_none_or(|then| *then == Then::End(ExitCode::FAILURE));
-        if has_failed && healing::mend(&config, Look::Thorough)? {
+        if has_failed && auto_rejoin::mend(&config, Look::Thorough)? {
             continue;
         }
         match then? {
             Then::Damaged if config.care.joins() => {
-                healing::set_aside(&config, "the member has found its data unfit")?
+                auto_rejoin::set_aside(&config, "the member has found its data unfit")?
             }
             Then::Damaged | Then::EndAtOnce => return Ok(ExitCode::FAILURE),
             Then::End(code) => {
@@ -154,7 +164,7 @@ fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::R
     let serving = serve(
         config.clone(),
         data_dir,
-        (tls, credentials, healing::options(config)?),
+        (tls, credentials, auto_rejoin::options(config)?),
         threads.clone(),
     );
     let then = runtime.block_on(serving);
@@ -203,7 +213,7 @@ fn warn_of_danger(config: &Config) {
 async fn serve(
     config: Config,
     data_dir: DataDir,
-    secrets: (Tls, Credentials, care::Options),
+    secrets: (Tls, Credentials, admin::Options),
     threads: Threads,
 ) -> anyhow::Result<Then> {
     let mut signals = listen_to_signals().context("cannot listen to signals")?;

@@ -1,7 +1,7 @@
 //! `orrery snapshot save | status | restore`, and the same by the name of `etcdutl snapshot`: their
 //! flags, words, formats and exit statuses are those of etcdctl and etcdutl.
 
-mod mistaken;
+mod diagnose;
 mod restore;
 mod save;
 mod show;
@@ -14,7 +14,7 @@ use std::{ffi::OsString, fs::File, path::Path, process::ExitCode};
 use clap::{Args, Parser, Subcommand};
 
 use super::progress::Progress;
-use crate::exchange;
+use crate::etcd_format;
 use base::{
     bbolt::Database,
     tool::{
@@ -95,10 +95,10 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
     let format = show::Format::parse(&output.write_out)?;
     let database = open(file)?;
     let mut progress = Progress::new("reading");
-    let status = exchange::status(&database, &mut |done, of| progress.at(done, of));
+    let status = etcd_format::status(&database, &mut |done, of| progress.at(done, of));
     drop(progress);
     let status = status.map_err(|error| match error {
-        exchange::Error::Database(error) => {
+        etcd_format::Error::Database(error) => {
             failed(format!("snapshot file integrity check failed. 1 errors found.\n{error}"))
         }
         error => failed(error),
@@ -112,11 +112,11 @@ pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<Stri
     if let Err(error) = std::fs::metadata(file) {
         return Err(failed(format!("stat {file}: {}", plain(&error))));
     }
-    let hash = exchange::hash_kv(&open(file)?, revision).map_err(|error| match error {
-        exchange::Error::Mvcc(crate::mvcc::Error::Compacted(_)) => {
+    let hash = etcd_format::hash_kv(&open(file)?, revision).map_err(|error| match error {
+        etcd_format::Error::Mvcc(crate::mvcc::Error::Compacted(_)) => {
             failed("mvcc: required revision has been compacted")
         }
-        exchange::Error::Mvcc(crate::mvcc::Error::FutureRevision(_)) => {
+        etcd_format::Error::Mvcc(crate::mvcc::Error::FutureRevision(_)) => {
             failed("mvcc: required revision is a future revision")
         }
         error => failed(error),
@@ -125,7 +125,7 @@ pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<Stri
 }
 
 fn open(file: &str) -> Result<Database, Failure> {
-    mistaken::refuse(file)?;
+    diagnose::refuse(file)?;
     let opened = File::open(Path::new(file));
     let opened = opened.map_err(|error| failed(format!("open {file}: {}", plain(&error))))?;
     Database::open(opened).map_err(failed)

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{Error, Warning, raw::RawConfig};
-use crate::node::credentials;
+use crate::node::auth;
 use base::duration;
 
 /// How users authenticate.
@@ -40,7 +40,7 @@ pub(super) fn check(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Auth
     if cost.is_none() {
         warnings.push(Warning::BcryptCost(given));
     }
-    let bcrypt_cost = cost.unwrap_or_else(|| credentials::Options::default().bcrypt_cost);
+    let bcrypt_cost = cost.unwrap_or_else(|| auth::Options::default().bcrypt_cost);
     Ok(Auth { token: token(raw, warnings)?, bcrypt_cost })
 }
 

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::{Discovery, Error, Url};
-use crate::cluster::Role;
+use crate::membership::Role;
 use base::network::{PeerUrl, same_places};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use super::{
     Error, ListenUrl, Listeners, Url,
-    check::{extra_listeners, urls},
     raw::RawConfig,
+    validate::{extra_listeners, urls},
 };
 use crate::grpc::Extent;
 

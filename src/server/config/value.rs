@@ -2,7 +2,7 @@
 
 use super::{Features, url};
 use crate::{
-    cluster::Role,
+    membership::Role,
     settings::{
         Flag, Kind,
         number::{SYNTAX, Wrong, bool, count, number},

@@ -15,7 +15,7 @@ mod walk;
 use std::collections::BTreeMap;
 
 use super::Error;
-use base::characters;
+use base::text_encoding;
 use scalar::{Meaning, Scalar};
 
 /// Its nodes stand side by side and refer to each other by index, so a document may be of any
@@ -72,7 +72,7 @@ pub(super) struct Map<'a> {
 /// # Errors
 /// It is not YAML, or holds something that JSON cannot express; in etcd's words.
 pub(super) fn read(bytes: &[u8]) -> Result<Document, Error> {
-    let text = characters::decode(bytes).map_err(|why| Error::NotYaml(why.to_owned()))?;
+    let text = text_encoding::decode(bytes).map_err(|why| Error::NotYaml(why.to_owned()))?;
     let document = Document { nodes: parse::nodes(&text).map_err(Error::NotYaml)? };
     walk::check(&document)?;
     Ok(document)

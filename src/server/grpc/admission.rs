@@ -4,10 +4,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
 use crate::{
-    grpc::{validate::Invalid, who},
+    grpc::{credentials, validate::Invalid},
     node::{Admissible, Admission, Error, Permit},
 };
-use base::throughput::price::{Item, Units};
+use base::rate_limit::cost::{Item, Units};
 
 /// Cosmos DB's header.
 const CHARGE: &str = "x-ms-request-charge";
@@ -35,7 +35,7 @@ impl CallAdmission {
         {
             return Ok(permit);
         }
-        let (who, message) = (who::of(request), request.get_ref());
+        let (who, message) = (credentials::of(request), request.get_ref());
         if let Err(invalid) = validity {
             Box::pin(self.admission.check_invalid(&who, message)).await?;
             return Err(invalid.into());

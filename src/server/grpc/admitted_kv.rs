@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status, async_trait, metadata::MetadataMap};
 use crate::{
     grpc::{
         admission::{CallAdmission, charged, tell},
-        kv::{Messages, parts},
+        kv::{Messages, large_response},
         stats::Told,
         status, validate,
     },
@@ -23,7 +23,7 @@ use base::{
         PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
         kv_server::Kv, request_op,
     },
-    throughput::price::{self, Item, Units},
+    rate_limit::cost::{self, Item, Units},
 };
 
 type Outcome<A> = Result<Response<A>, Status>;
@@ -130,7 +130,7 @@ impl AdmittedKv {
             return self.kv.txn(&permit, request).await;
         }
         let items = priced(&permit, &request, |txn, response: &Response<TxnResponse>| {
-            let mut items = price::txn(txn, Some(response.get_ref()));
+            let mut items = cost::txn(txn, Some(response.get_ref()));
             let branch = if response.get_ref().succeeded { &txn.success } else { &txn.failure };
             for (at, operation) in branch.iter().enumerate() {
                 if let Some(request_op::Request::RequestRange(range)) = &operation.request {
@@ -162,8 +162,8 @@ fn priced<Q: Clone, A>(
 
 /// The keys that the range at a position of a long response gets only on its way out.
 fn lacking<A>(range: &RangeRequest, response: &Response<A>, at: usize) -> Item {
-    let (keys, bytes) = parts::missing_with_bytes(response, at);
-    Item::new(&range.key, &range.range_end, price::listed(range.serializable, keys, bytes))
+    let (keys, bytes) = large_response::missing_with_bytes(response, at);
+    Item::new(&range.key, &range.range_end, cost::listed(range.serializable, keys, bytes))
 }
 
 /// A RangeStream under way.
@@ -190,7 +190,7 @@ impl PaidStream {
             self.paid += self.charge.pay(&[Item::of_range(&self.range, Some(part))]);
             return (message, Some(self));
         }
-        let units = price::keys(self.range.serializable, &part.kvs);
+        let units = cost::keys(self.range.serializable, &part.kvs);
         self.paid += self.charge.pay(&[Item::new(&self.range.key, &self.range.range_end, units)]);
         // A task, since a stream is polled only while its client reads, and would block the queue.
         let waiting = tokio::spawn(async move {

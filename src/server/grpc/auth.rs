@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 use crate::{
     auth::Rejection,
-    grpc::{header::Header, metrics::Proposals, who},
+    grpc::{credentials, header::Header, metrics::Proposals},
     node::{Admission, Credentials, Error, Freshness, Operation, Reader, Who},
     state_machine::View,
 };
@@ -122,7 +122,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
         self.root_only(&request).await?;
-        let (who, add) = (who::of(&request), request.into_inner());
+        let (who, add) = (credentials::of(&request), request.into_inner());
         let add = self.credentials.hash_new(add).await?;
         let header = self.change_as(&who, add).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -133,7 +133,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         self.root_only(&request).await?;
-        let (who, change) = (who::of(&request), request.into_inner());
+        let (who, change) = (credentials::of(&request), request.into_inner());
         let change = self.credentials.hash_changed(change).await?;
         let header = self.change_as(&who, change).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
@@ -165,7 +165,7 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
-        let (who, AuthUserGetRequest { name }) = (who::of(&request), request.into_inner());
+        let (who, AuthUserGetRequest { name }) = (credentials::of(&request), request.into_inner());
         let view = self.view().await?;
         self.admission.check(&who, &view, |judge| judge.of_user(&name)).await?;
         let user = view.user(&name).map_err(Error::from)?;
@@ -179,7 +179,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
         let view = self.view().await?;
-        self.admission.check(&who::of(&request), &view, |judge| judge.root()).await?;
+        self.admission.check(&credentials::of(&request), &view, |judge| judge.root()).await?;
         let users = view.users().map_err(Error::from)?.into_iter();
         let users = users.map(|user| text(&user.name)).collect();
         Ok(Response::new(AuthUserListResponse { header: self.header_of(&view), users }))
@@ -189,7 +189,8 @@ impl auth_server::Auth for Auth {
         &self,
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
-        let (who, AuthRoleGetRequest { role: name }) = (who::of(&request), request.into_inner());
+        let (who, AuthRoleGetRequest { role: name }) =
+            (credentials::of(&request), request.into_inner());
         let view = self.view().await?;
         self.admission.check(&who, &view, |judge| judge.of_role(&name)).await?;
         let role = view.role(&name).map_err(Error::from)?;
@@ -203,7 +204,7 @@ impl auth_server::Auth for Auth {
         request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
         let view = self.view().await?;
-        self.admission.check(&who::of(&request), &view, |judge| judge.root()).await?;
+        self.admission.check(&credentials::of(&request), &view, |judge| judge.root()).await?;
         let roles = view.roles().map_err(Error::from)?.into_iter();
         let roles = roles.map(|role| text(&role.name)).collect();
         Ok(Response::new(AuthRoleListResponse { header: self.header_of(&view), roles }))
@@ -215,7 +216,7 @@ impl Auth {
     where
         O: Operation<Reply = Revision>,
     {
-        let who = who::of(&request);
+        let who = credentials::of(&request);
         self.change_as(&who, request.into_inner()).await
     }
 
@@ -233,7 +234,7 @@ impl Auth {
         if !self.credentials.is_enabled()? {
             return Ok(());
         }
-        let who = who::of(request);
+        let who = credentials::of(request);
         let view = self.reader.view(Freshness::Linearizable).await?;
         self.admission.check(&who, &view, |judge| judge.root()).await
     }

@@ -22,7 +22,7 @@ use self::{
     token::Token,
 };
 use crate::{
-    grpc::who,
+    grpc::credentials,
     node::{Admission, Consistency, Error, Fresh, Freshness, Node, Reader, StatusHandle},
 };
 use base::types::{Identity, Level, Revision};
@@ -241,7 +241,7 @@ impl Levels {
     async fn default<T>(&self, request: &Request<T>) -> Result<Consistency, Error> {
         let Shared { defaults, admission, .. } = &*self.0;
         if !defaults.identities.is_empty() {
-            let who = who::of(request);
+            let who = credentials::of(request);
             let caller = admission.authenticate(&who).await?;
             let name = match caller.user.as_str() {
                 "" => who.common_name.as_deref().unwrap_or_default(),

@@ -1,9 +1,9 @@
 //! Carries out requests of the KV service that have been admitted.
 
-mod chunks;
-mod outside;
-pub(crate) mod parts;
+pub(crate) mod large_response;
+mod range_stream;
 mod read_only;
+mod unmigrated_keys;
 
 use std::{pin::pin, sync::Arc, time::Instant};
 
@@ -12,22 +12,22 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use self::{
-    chunks::Chunks,
-    parts::{Read, Views},
+    large_response::{Read, Views},
+    range_stream::Chunks,
 };
 use crate::{
-    connection::Side,
     grpc::{
-        aside::{self, aside},
         consistency::{Asked, Facts, Levels},
+        credentials,
         header::Header,
         metrics::Proposals,
+        offload::{self, aside},
         readiness::Readiness,
-        validate, who,
+        validate,
     },
-    mvcc,
-    mvcc::txn::is_serializable,
-    node::{Admission, Error, Fresh, Freshness, Passage, Permit, Reader, Who, requests::spans},
+    migration::Side,
+    mvcc::{self, txn::is_serializable},
+    node::{Admission, Error, Fresh, Freshness, Passage, Permit, Reader, Who, spans},
     settings::Settings,
     state_machine::View,
 };
@@ -40,7 +40,7 @@ use base::{
     types::{RequestKind, Revision},
 };
 
-pub(crate) use chunks::Messages;
+pub(crate) use range_stream::Messages;
 
 #[derive(Clone)]
 pub(crate) struct Kv {
@@ -62,7 +62,7 @@ impl Kv {
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
         let asked = self.levels.of(&request, request.get_ref().serializable).await?;
-        let (who, range) = (who::of(&request), request.into_inner());
+        let (who, range) = (credentials::of(&request), request.into_inner());
         if !asked.is_local() {
             self.readiness.voter_only()?;
         }
@@ -72,7 +72,7 @@ impl Kv {
             return Box::pin(self.range_there(&who, range)).await;
         }
         let span = spans::of_range("range", &range);
-        let read = pin!(self.read(&who, range, &asked, parts::read_range));
+        let read = pin!(self.read(&who, range, &asked, large_response::read_range));
         let (mut read, facts) = read.instrument(span).await?;
         self.header.fill_read(&mut read.response.header);
         let mut answer = read.answer(|| self.views())?;
@@ -85,7 +85,7 @@ impl Kv {
         request: Request<RangeRequest>,
     ) -> Result<Response<Messages>, Status> {
         let asked = self.levels.of(&request, request.get_ref().serializable).await?;
-        let (who, range) = (who::of(&request), request.into_inner());
+        let (who, range) = (credentials::of(&request), request.into_inner());
         validate::range_stream(&range)?;
         if self.passage.side(&range)? == Side::There {
             return Box::pin(self.range_stream_there(&who, range)).await;
@@ -137,9 +137,9 @@ impl Kv {
             let txn = request.into_inner();
             let mut response = self.proposals.propose(permit, txn).await?;
             self.header.fill(&mut response.header);
-            return Ok(aside::answer(response));
+            return Ok(offload::answer(response));
         };
-        let (who, txn) = (who::of(&request), request.into_inner());
+        let (who, txn) = (credentials::of(&request), request.into_inner());
         if self.passage.side(&txn)? == Side::There {
             return Box::pin(self.txn_there(&who, txn)).await;
         }
@@ -204,7 +204,7 @@ impl Kv {
         // This member may have learned of a prefix only now.
         self.passage.check_here(&range)?;
         self.admission.check(who, &view, |judge| judge.range(&range)).await?;
-        let turn = parts::turn(parts::needs_all(&range)).await;
+        let turn = large_response::turn(large_response::needs_all(&range)).await;
         let begun = Instant::now();
         let read = if range.range_end.is_empty() {
             read(view, &range).map_err(|error| Error::from(error).into())
@@ -246,15 +246,15 @@ impl Kv {
         let facts = Facts { revision: view.keys().revision(), staleness };
         self.passage.check_here(&txn)?;
         self.admission.check(who, &view, |judge| judge.txn(&txn)).await?;
-        let needs_all = read_only::ranges(&txn).any(parts::needs_all);
-        let turn = parts::turn(needs_all).await;
+        let needs_all = read_only::ranges(&txn).any(large_response::needs_all);
+        let turn = large_response::turn(needs_all).await;
         let read = if read_only::is_short(&txn) {
-            parts::read_txn(view, &txn).map_err(|error| Error::from(error).into())
+            large_response::read_txn(view, &txn).map_err(|error| Error::from(error).into())
         } else {
             let _wanted = view.keys().snapshot().while_wanted();
             aside(move || {
                 let _turn = turn;
-                parts::read_txn(view, &txn)
+                large_response::read_txn(view, &txn)
             })
             .await
         };

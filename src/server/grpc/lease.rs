@@ -11,9 +11,10 @@ use crate::{
     auth::Access,
     grpc::{
         admission::{CallAdmission, charged},
+        credentials,
         header::Header,
         metrics::Proposals,
-        validate, who,
+        validate,
     },
     node::{Error, Freshness, Node, Passage, Reader, Who},
     state_machine::Judge,
@@ -24,8 +25,8 @@ use base::{
         LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
         LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, lease_server,
     },
+    rate_limit::cost::{self, Item},
     telemetry::METERS,
-    throughput::price::{self, Item},
     types::LeaseId,
 };
 
@@ -73,7 +74,7 @@ impl lease_server::Lease for Lease {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (service, who) = (self.clone(), who::of(&request));
+        let (service, who) = (self.clone(), credentials::of(&request));
         let failed = |_: &Status| METERS.watch.stream_failed("lease-keepalive");
         let renew = move |id| {
             let (service, who) = (service.clone(), who.clone());
@@ -103,7 +104,7 @@ impl lease_server::Lease for Lease {
 
 /// The price of a response that lists keys or leases.
 fn listed(response: &Response<impl Message>, count: usize) -> Vec<Item> {
-    vec![Item::without_keys(price::listed(false, count, response.get_ref().encoded_len()))]
+    vec![Item::without_keys(cost::listed(false, count, response.get_ref().encoded_len()))]
 }
 
 impl Lease {
@@ -121,7 +122,7 @@ impl Lease {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (who, ask) = (who::of(&request), request.into_inner());
+        let (who, ask) = (credentials::of(&request), request.into_inner());
         let LeaseTimeToLiveRequest { id, keys: with_keys } = ask;
         let (left, keys) = match LeaseId::from_wire(id) {
             Some(id) => {
@@ -148,7 +149,7 @@ impl Lease {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let who = who::of(&request);
+        let who = credentials::of(&request);
         let (view, ids) = self.passage.leases().await?;
         let may = |judge: Judge<'_>| {
             judge.user()?;

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::grpc::{
-    client::{Client, Services},
+    error::Refused,
+    local_client::{Client, Services},
     queue::{self, Queue, created_at, found, get, only, put},
-    refusal::Refused,
     status,
 };
 use base::proto::{

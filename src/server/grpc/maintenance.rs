@@ -10,7 +10,8 @@ use tracing::{info, warn};
 use crate::{
     alarm::{Alarm, Kind},
     grpc::{
-        aside::aside, downgrade::downgrade, header::Header, metrics::Proposals, saved, version, who,
+        credentials, downgrade::downgrade, header::Header, metrics::Proposals, offload::aside,
+        snapshot, version,
     },
     node::{
         self, Admission, Downgrades, Error, Freshness, Membership, Node, Reader, Saver, Space,
@@ -97,7 +98,7 @@ impl maintenance_server::Maintenance for Maintenance {
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        let (who, request) = (who::of(&request), request.into_inner());
+        let (who, request) = (credentials::of(&request), request.into_inner());
         let action = AlarmAction::try_from(request.action);
         let standing = match action {
             Ok(AlarmAction::Get) => Standing::User,
@@ -151,7 +152,7 @@ impl maintenance_server::Maintenance for Maintenance {
         // Without a quorum, what this member has is needed all the more.
         let _ = timeout(CATCH_UP_MAX, self.reader.reach(Freshness::Linearizable, None)).await;
         self.passage.check_readable()?;
-        Ok(Response::new(saved::stream(self.saver.save().await?)))
+        Ok(Response::new(snapshot::stream(self.saver.save().await?)))
     }
 
     async fn downgrade(
@@ -210,7 +211,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{cluster::Versions, storage::Sizes};
+    use crate::{membership::Versions, storage::Sizes};
 
     #[test]
     fn status_says_what_the_member_knows_and_that_it_has_no_leader() {

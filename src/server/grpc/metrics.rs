@@ -13,7 +13,7 @@ use tonic::Code;
 use crate::{
     grpc::method,
     node::{Error, Node, Operation, Passage, Permit},
-    source,
+    source_client,
 };
 use base::telemetry::Histogram;
 pub(crate) use clients::Clients;
@@ -201,7 +201,8 @@ impl Proposals {
         let outcome = self.passage.propose(permit.caller(), operation).await;
         match &outcome {
             // A rejection is an answer.
-            Ok(_) | Err(Error::Rejected(_) | Error::Source(source::Error::Refused { .. })) => {}
+            Ok(_)
+            | Err(Error::Rejected(_) | Error::Source(source_client::Error::Refused { .. })) => {}
             Err(_) => {
                 self.metrics.proposals_failed.inc();
             }

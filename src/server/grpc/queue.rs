@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::{
-    grpc::client::Client,
+    grpc::local_client::Client,
     node::{self, WatchSession},
 };
 use base::proto::{

@@ -6,9 +6,9 @@ use http::HeaderMap;
 
 use crate::{
     grpc::{
+        error::Refusal,
         http_header,
         method::{Learner, Method},
-        refusal::Refusal,
         require_leader::{self, Leadership},
     },
     node::Serves,

@@ -13,8 +13,8 @@ use tracing::{debug, warn};
 
 use crate::{
     grpc::{
-        kv::{Kv, parts},
-        who::remote,
+        credentials::remote,
+        kv::{Kv, large_response},
     },
     mvcc::txn::is_read_only,
     node::Permit,
@@ -81,7 +81,7 @@ impl Call {
         }
         let stats = stats();
         if is_slow {
-            super::slow::note(self.method, took, &stats.content);
+            super::slow_log::note(self.method, took, &stats.content);
         }
         let path = format!("/{}/{}", self.service, self.method);
         let start_time = telemetry::time_before(took);
@@ -257,7 +257,7 @@ fn size(message: &impl Message) -> i64 {
 }
 
 fn answer_size<T: Message>(answer: &Result<Response<T>, Status>) -> i64 {
-    answer.as_ref().map_or(0, |answer| parts::bytes(answer) as i64)
+    answer.as_ref().map_or(0, |answer| large_response::bytes(answer) as i64)
 }
 
 fn told<T>(
@@ -271,8 +271,8 @@ fn told<T>(
 }
 
 fn range_answer(answer: &Response<RangeResponse>) -> String {
-    let keys = answer.get_ref().kvs.len() + parts::missing(answer, 0);
-    format!("range_response_count:{keys} size:{}", parts::bytes(answer))
+    let keys = answer.get_ref().kvs.len() + large_response::missing(answer, 0);
+    format!("range_response_count:{keys} size:{}", large_response::bytes(answer))
 }
 
 fn txn_answer(answer: &Response<TxnResponse>) -> String {
@@ -280,7 +280,7 @@ fn txn_answer(answer: &Response<TxnResponse>) -> String {
     let counts: Vec<String> = responses
         .filter_map(|(number, response)| match response.response.as_ref()? {
             response_op::Response::ResponseRange(range) => {
-                let keys = range.kvs.len() + parts::missing(answer, number);
+                let keys = range.kvs.len() + large_response::missing(answer, number);
                 Some(format!("range_response_count:{keys}"))
             }
             response_op::Response::ResponsePut(_)
@@ -288,7 +288,7 @@ fn txn_answer(answer: &Response<TxnResponse>) -> String {
             | response_op::Response::ResponseTxn(_) => None,
         })
         .collect();
-    format!("responses:<{}> size:{}", counts.join(" "), parts::bytes(answer))
+    format!("responses:<{}> size:{}", counts.join(" "), large_response::bytes(answer))
 }
 
 /// Fields that are not empty, in protobuf's text format.

@@ -4,7 +4,7 @@
 //! by its code, so a failure that may have been applied must never look like one that was not.
 
 mod auth;
-mod connect;
+mod migration;
 mod region;
 
 use std::time::Duration;
@@ -12,13 +12,12 @@ use std::time::Duration;
 use tonic::{Code, Status, metadata::MetadataMap};
 
 use crate::{
-    cluster,
     grpc::{
         consistency::Wrong,
-        refusal::{Refusal, Refused},
+        error::{Refusal, Refused},
         validate::Invalid,
     },
-    mvcc, node,
+    membership, mvcc, node,
     state_machine::Rejection,
 };
 use base::types::Revision;
@@ -88,7 +87,7 @@ impl From<node::Error> for Status {
                 return Status::new(Code::FailedPrecondition, why.to_string());
             }
             Error::Refused(why) => return Status::new(Code::FailedPrecondition, why),
-            Error::Source(error) => return made(connect::of_source(error)),
+            Error::Source(error) => return made(migration::of_source(error)),
         };
         Status::new(code, text)
     }
@@ -151,7 +150,7 @@ fn of_rejection(rejection: &Rejection) -> Status {
         Rejection::BudgetsChanged => {
             (Code::Aborted, "etcdserver: the budgets have changed meanwhile")
         }
-        Rejection::Connection(rejection) => return made(connect::of_rejection(rejection)),
+        Rejection::Connection(rejection) => return made(migration::of_rejection(rejection)),
         Rejection::Malformed(what) => {
             tracing::error!(what, "a command that makes no sense came through the checks");
             (Code::Internal, "etcdserver: malformed command")
@@ -160,8 +159,8 @@ fn of_rejection(rejection: &Rejection) -> Status {
     Status::new(code, text)
 }
 
-fn of_cluster(rejection: &cluster::Rejection) -> (Code, &'static str) {
-    use cluster::Rejection;
+fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
+    use membership::Rejection;
     match rejection {
         Rejection::NotFound(_) => (Code::NotFound, "etcdserver: member not found"),
         Rejection::IdExists(_) => (Code::FailedPrecondition, "etcdserver: member ID already exist"),

@@ -4,7 +4,7 @@
 //! nothing but its position: the hub drops its queue, and it reads from the store when it
 //! continues.
 
-mod sides;
+mod split_stream;
 
 use std::{
     collections::VecDeque,
@@ -24,10 +24,10 @@ use futures::{
 use tokio::time::{self, Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-use self::sides::Sides;
+use self::split_stream::Sides;
 use crate::{
-    connection::Side,
-    grpc::{consistency::Levels, header::Header, status, who},
+    grpc::{consistency::Levels, credentials, header::Header, status},
+    migration::Side,
     node::{self, Admission, Node, Passage, Reader, WatchHub, WatchSession, Who},
 };
 use base::{
@@ -94,7 +94,7 @@ impl watch_server::Watch for Watch {
         let interval = interval(self.progress_interval, opened);
         let header = self.header.clone();
         let fill = move |response: &mut Option<ResponseHeader>| header.fill(response);
-        let (admission, who) = (self.admission.clone(), who::of(&request));
+        let (admission, who) = (self.admission.clone(), credentials::of(&request));
         let (passage, sides) = (self.passage.clone(), Sides::of(&self.passage));
         let session = session.metered(admission.payer(&who).await);
         let has_sides = sides.is_some();

@@ -5,7 +5,7 @@
 //! caller is authenticated only by the token in `Authorization`; a certificate selects its tenant.
 
 mod call;
-mod failure;
+mod error;
 mod json;
 mod metadata;
 mod paths;
@@ -23,7 +23,7 @@ use axum::{
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tonic::{Code, codegen::http::uri::PathAndQuery};
 
-use self::{call::Call, failure::Failure, paths::PATHS};
+use self::{call::Call, error::Failure, paths::PATHS};
 use base::proto::CLIENT_API;
 
 /// The JSON form of a message is at most about this many times as long: bytes grow by a third in

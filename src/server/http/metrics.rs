@@ -21,7 +21,7 @@ use prometheus_client::{
 use crate::{
     alarm::{Alarm, Alarms},
     grpc::version,
-    http::{exposition::Format, gzip, health::Counts, process::Process, unmoved},
+    http::{exposition::Format, gzip, health::Counts, process::Process, zero_metrics},
     node::{Freshness, Node, Space, Status, WatchCounts},
 };
 use base::{
@@ -58,7 +58,7 @@ impl Metrics {
             "Writing what a batch of entries changed",
             METERS.disk.commit.clone(),
         );
-        unmoved::register(&mut registry);
+        zero_metrics::register(&mut registry);
         let health = Counts::register(&mut registry);
         let defragmentation_seconds = Histogram::doubling(0.1, 13);
         registry.register(

@@ -34,12 +34,12 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    calls::{Calls, Started},
-    gathered::Gathered,
+    coalesce::Gathered,
+    connection_limit::{Place, Places},
+    drain::ReadToEnd,
+    executor::{Calls, Started},
     go_away::LIMIT_EXCEEDED,
-    places::{Place, Places},
     socket::Held,
-    unread::ReadToEnd,
 };
 use crate::{
     grpc::{CommonName, Ways, is_grpc},

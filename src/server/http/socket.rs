@@ -9,7 +9,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::{authority::Requests, places::Place};
+use super::{authority::Requests, connection_limit::Place};
 
 /// The socket owns its place: a connection that becomes a WebSocket outlives the task that accepted
 /// it.

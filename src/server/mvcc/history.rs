@@ -6,8 +6,8 @@ use prost::Message;
 use super::{Change, Error, Head, Version, index};
 use crate::storage::{
     self, Rows,
+    metering::{self, Work},
     tables::{self, Table},
-    work::{self, Work},
 };
 use base::{
     proto::mvccpb::{Event, KeyValue, event::EventType},
@@ -116,7 +116,7 @@ pub fn history(
         newest = at.main;
         bytes += key.len() + row.len();
         // Whose rows are passed over does not matter: the reader pays.
-        work::note(&[], Work::row(row.len()));
+        metering::note(&[], Work::row(row.len()));
         if let Some(event) = event_in(ranges, at.main, row)? {
             match changes.last_mut() {
                 Some(change) if change.revision == at.main => change.events.push(event),

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::history;
 use crate::storage::{
     Caching, Cursor, End, Error, Neighbours, Rows, Snapshot,
+    metering::{self, Work},
     tables::{self, Table, VersionRow},
-    work::{self, Work},
 };
 use base::{
     proto::mvccpb::KeyValue,
@@ -126,7 +126,7 @@ fn rows_apart(earlier: SubRevision, later: SubRevision) -> i64 {
 fn decode_change(at: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error> {
     let missing = || Table::Revisions.corrupt(format!("{at:?} is missing"));
     let kv = history::decode(row.ok_or_else(missing)?)?.kv;
-    work::note(&kv.key, Work::seek(kv.key.len() + kv.value.len()));
+    metering::note(&kv.key, Work::seek(kv.key.len() + kv.value.len()));
     Ok(kv)
 }
 
@@ -141,7 +141,7 @@ pub(super) fn newest(
     key: &[u8],
     at: Revision,
 ) -> Result<Option<(Revision, VersionRow)>, Error> {
-    work::note(key, Work::seek(key.len()));
+    metering::note(key, Work::seek(key.len()));
     let key = tables::escaped(key);
     let Some((main, row)) = rows.newest_version(&key, at)? else { return Ok(None) };
     Ok(Some((main, decode(&row)?)))
@@ -175,7 +175,7 @@ impl<'a> Live<'a> {
             }
             KeyRange::From(start) => (start, rows.cursor(Table::Versions)),
         };
-        work::note(start, Work { scans: 1, ..Work::default() });
+        metering::note(start, Work { scans: 1, ..Work::default() });
         cursor.seek(&tables::escaped(start))?;
         Ok(Live(Source::Many(Box::new(Walk { cursor, at, key: Vec::new() }))))
     }
@@ -252,7 +252,7 @@ fn step_past(
 ) -> Result<bool, Error> {
     for _ in 0..NEAR {
         cursor.step()?;
-        work::note_escaped(key, Work::row(key.len()));
+        metering::note_escaped(key, Work::row(key.len()));
         if !cursor.key().is_some_and(&is_unwanted) {
             return Ok(true);
         }

@@ -1,13 +1,13 @@
 //! The key space on its own: histories written as text, and read back.
 
+mod compaction_rounds;
 mod counts;
 mod pages;
-mod rounds;
 
 use bytes::Bytes;
 
 use super::{Edit, Error, Head, View, compaction};
-use crate::storage::{Place, Rows, Storage, tables::Table, tests::removed::passed_over};
+use crate::storage::{Place, Rows, Storage, tables::Table, tests::tombstones::passed_over};
 use base::{
     proto::{
         etcdserverpb::{

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    mvcc, node::orders::survivors::NotRecovered, source, state_machine::Rejection, storage,
-};
+use crate::{mvcc, node::recovery::NotRecovered, source_client, state_machine::Rejection, storage};
 use base::types::Revision;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +77,7 @@ pub enum Error {
     NotRecovered(#[from] NotRecovered),
     /// Of a request that a standby has passed on.
     #[error("the source: {0}")]
-    Source(#[from] source::Error),
+    Source(#[from] source_client::Error),
     /// An order about a connected cluster or about budgets, in one sentence.
     #[error("{0}")]
     Refused(String),

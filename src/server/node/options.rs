@@ -3,11 +3,10 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use crate::{
-    cluster::Labels,
+    membership::Labels,
     node::{
-        care, credentials,
-        leader::{corruption::CorruptionRules, timing::TimingRules},
-        upkeep::whereabouts::Advertised,
+        admin, auth, election::timing::TimingRules, integrity::corruption::CorruptionRules,
+        membership::peer_address::Advertised,
     },
     raft::{Formats, Workers},
     settings::Settings,
@@ -39,8 +38,8 @@ pub struct Options {
     /// Where the data is, and the log: the free space of their disks is watched.
     pub places: Vec<PathBuf>,
     pub corruption: CorruptionRules,
-    pub credentials: credentials::Options,
-    pub care: care::Options,
+    pub credentials: auth::Options,
+    pub care: admin::Options,
     /// Where the log keeps its files, and how it accesses them.
     pub log: log::Options,
     pub files: Arc<dyn log::Files>,

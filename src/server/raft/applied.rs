@@ -8,7 +8,7 @@ use std::{
 
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{terms::Terms, timeline::Timeline};
+use super::{terms::Terms, time_index::Timeline};
 
 /// Time after which a wait for an entry counts as a stall. Far below the shortest lease, and far
 /// above the time that an ordinary batch takes.

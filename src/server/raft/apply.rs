@@ -17,9 +17,11 @@ use tracing::{debug, info, warn};
 
 pub(crate) use handle::{ApplyHandle, SnapshotData, open_position};
 
-use super::{applied::Applied, formats::Formats, meter::Metered, timeline::Timed, traced::Traced};
+use super::{
+    applied::Applied, formats::Formats, metrics::Metered, time_index::Timed, traces::Traced,
+};
 use crate::{
-    cluster,
+    membership,
     settings::Settings,
     state_machine::{self, InForce, Payload, StateMachine},
     storage::{self, Position, Storage},
@@ -128,7 +130,7 @@ impl Applier {
     /// The store can't be read.
     pub(crate) fn read_terms(&self) -> Result<(), storage::Error> {
         let terms = self.applied.terms();
-        terms.raise_least(cluster::table::least_term(&self.storage.snapshot())?);
+        terms.raise_least(membership::table::least_term(&self.storage.snapshot())?);
         let term = self.machine.position().applied.map_or(0, |id| id.term);
         terms.applied(term, self.machine.revision());
         Ok(())

@@ -15,11 +15,11 @@ use tracing::info;
 use super::{
     Raft,
     apply::{SnapshotData, open_position},
-    arrivals::Arrivals,
     leadership::Heard,
     log_store::LogStore,
     message::{self, AppendReply, Failed, TransferReply},
-    peers::Arriving,
+    snapshot::receiver::Arrivals,
+    transport::Arriving,
     type_config::{
         TypeConfig, decode_stored_membership, entry_to_open, log_id_from_open, log_id_to_open,
         vote_from_open, vote_to_open,

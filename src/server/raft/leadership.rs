@@ -12,7 +12,7 @@ use std::{
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use super::{OpenMetrics, participants::Participants, runs::Runs};
+use super::{OpenMetrics, participants::Participants, supervisor::Runs};
 use base::{sync::watch, types::MemberId};
 
 /// The leader and the term.

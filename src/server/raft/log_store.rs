@@ -13,7 +13,7 @@ use openraft::{
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use super::{
-    traced::Traced,
+    traces::Traced,
     type_config::{
         OpenEntry, TypeConfig, entry_from_open, entry_to_open, log_id_from_open, log_id_to_open,
         vote_from_open, vote_to_open,

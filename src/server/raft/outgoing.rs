@@ -1,6 +1,6 @@
 //! What openraft sends, over our connections.
 
-mod agreement;
+mod log_match;
 mod snapshots;
 
 use std::{sync::Arc, time::Duration};
@@ -21,15 +21,15 @@ use openraft::{
     },
 };
 
-use self::agreement::{Ballot, Search, is_same};
+use self::log_match::{Ballot, Search, is_same};
 use super::{
     HistoryCheck,
     message::{
         self, AppendReply, ConfirmReply, ConfirmRequest, Reply, Request, TransferReply, VoteReply,
     },
-    peers::{PeerError, Peers},
-    pictures::Pictures,
-    traced::{Traced, Unanswered},
+    snapshot::outgoing::Pictures,
+    traces::{Traced, Unanswered},
+    transport::{PeerError, Peers},
     type_config::{
         TypeConfig, entry_from_open, log_id_from_open, log_id_to_open, vote_from_open, vote_to_open,
     },
@@ -405,7 +405,7 @@ mod tests {
     use super::*;
     use crate::raft::{
         PAYLOAD_BYTES_MAX,
-        peers::{Gate, Identity, Options, Refusal},
+        transport::{Gate, Identity, Options, Refusal},
     };
     use base::{
         log::{self, FaultyFiles, Log},

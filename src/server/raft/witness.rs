@@ -9,9 +9,9 @@ use std::{collections::BTreeSet, sync::RwLock};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Raft, TRANSFER_LAG_MAX, apply::SnapshotData, matched, pictures::Picture};
+use super::{Raft, TRANSFER_LAG_MAX, apply::SnapshotData, matched, snapshot::outgoing::Picture};
 use crate::{
-    cluster::{Members, Role},
+    membership::{Members, Role},
     storage::Scope,
 };
 use base::types::{LogId, MemberId};

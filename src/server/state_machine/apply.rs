@@ -2,9 +2,9 @@
 //! refuse it, and then nothing has changed.
 
 use super::{
-    Failure, Rejection, Reply, alarms,
+    Failure, Rejection, Reply, alarm,
     command::{State, carry_out},
-    connections,
+    migration,
     permission::{self, Judge},
 };
 use crate::{
@@ -62,8 +62,8 @@ pub(super) fn apply(
 
 fn admit(state: State<'_, '_>, command: Command) -> Result<Effects, Failure> {
     if let Some(operation) = &command.operation {
-        connections::check(state.standby, operation)?;
-        alarms::check(state.alarms, operation)?;
+        migration::check(state.standby, operation)?;
+        alarm::check(state.alarms, operation)?;
     }
     judge(state.batch, state.rules, &command)?;
     let malformed = Rejection::Malformed("a command without an operation");

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::{
     Failure, Reply,
     apply::Effects,
-    budgets::Accounting,
-    limits::{self, Changes},
+    prefix_quota::{self, Changes},
+    rate_limit::Accounting,
 };
 use crate::{
     alarm::Alarms,
@@ -165,7 +165,7 @@ impl State<'_, '_> {
         changes: impl FnOnce() -> Changes<'a>,
     ) -> Result<(), Failure> {
         let Accounting { set, usage, .. } = &*self.accounting;
-        limits::enforce((self.batch, *self.head), (set, usage), changes)
+        prefix_quota::enforce((self.batch, *self.head), (set, usage), changes)
     }
 
     /// Makes the changes of one revision, which can no longer be refused.

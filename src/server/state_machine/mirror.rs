@@ -11,13 +11,13 @@ use super::{
     Failure, Rejection,
     apply::Effects,
     command::{About, Replicated, State},
-    keys,
+    kv,
 };
 use crate::{
     alarm::{Alarms, Kind},
     auth::{self, Rules},
-    connection::{self, Rejection as Refused},
     lease::{self, Lease},
+    migration::{self, Rejection as Refused},
     mvcc::{self, Edit, Head},
     storage::{Batch, tables::Table},
 };
@@ -103,10 +103,10 @@ fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects
     for (change, previous) in next.changes.into_iter().zip(previous) {
         match previous {
             Some(previous) if change.version == 0 => {
-                keys::delete(&mut edit, change.key, previous.lease);
+                kv::delete(&mut edit, change.key, previous.lease);
             }
             None if change.version == 0 => {}
-            _ => keys::put_as(&mut edit, change, previous),
+            _ => kv::put_as(&mut edit, change, previous),
         }
     }
     let (_, events) = edit.finish();
@@ -172,6 +172,6 @@ fn recognised(found: Recognised, State { batch, standby, .. }: State<'_, '_>) ->
     }
     standby.apart = found.apart;
     standby.notes = found.notes.or(standby.notes.take());
-    connection::put_standby(batch, standby);
+    migration::put_standby(batch, standby);
     Effects::of_connections()
 }

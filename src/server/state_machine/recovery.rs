@@ -4,9 +4,9 @@
 //! they saw: the cluster gets a new id and epoch, its revision jumps beyond any that was ever used,
 //! and everything before that counts as compacted, so that watches end and lists are read again.
 
-use super::{Compacted, Failure, Rejection, regions};
+use super::{Compacted, Failure, Rejection, region};
 use crate::{
-    cluster::{Members, table},
+    membership::{Members, table},
     mvcc::Head,
     storage::Batch,
 };
@@ -42,7 +42,7 @@ impl Next {
             return Ok(None);
         }
         table::replace_cluster(batch, members, self.cluster);
-        regions::lead_from(batch, &members.labels(survivor).region)?;
+        region::lead_from(batch, &members.labels(survivor).region)?;
         let to = self.revision.max(head.revision);
         let compacted = Compacted { from: head.floor, to };
         *head = Head { revision: to, floor: Some(to) };

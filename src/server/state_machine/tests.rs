@@ -2,7 +2,7 @@
 //! `tests/pure/state_properties.rs`.
 
 mod auth;
-mod limits;
+mod prefix_quota;
 mod recovery;
 mod regions;
 mod standby;
@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::{Applied, Compacted, Entry, Payload, Rejection, Reply, StateMachine, View};
 use crate::{
-    cluster,
     lease::{Change, Lease},
+    membership,
     storage::{Place, Storage},
 };
 use base::{
@@ -426,7 +426,7 @@ fn members_come_start_vote_move_and_go() {
     };
     assert!(machine.apply(publish(77)).members_changed);
     assert!(!machine.apply(publish(77)).members_changed);
-    let other = cluster::Rejection::OtherIncarnation(MemberId(2));
+    let other = membership::Rejection::OtherIncarnation(MemberId(2));
     machine.refused(publish(78), Rejection::Cluster(other));
     second.name = "two".into();
     second.client_ur_ls = vec!["http://c".into()];
@@ -435,7 +435,7 @@ fn members_come_start_vote_move_and_go() {
     second.is_learner = false;
     let promote = Operation::MemberPromote(MemberPromoteRequest { id: 2 });
     assert_eq!(machine.apply(promote.clone()).reply, reply(&second, &[&founder, &second]));
-    let voter = cluster::Rejection::NotLearner(MemberId(2));
+    let voter = membership::Rejection::NotLearner(MemberId(2));
     machine.refused(promote, Rejection::Cluster(voter));
 
     second.peer_ur_ls = vec!["http://new".into()];
@@ -446,9 +446,9 @@ fn members_come_start_vote_move_and_go() {
 
     let remove = Operation::MemberRemove(MemberRemoveRequest { id: 2 });
     assert_eq!(machine.apply(remove).reply, reply(&second, &[&founder]));
-    let again = cluster::Rejection::IdExists(MemberId(2));
+    let again = membership::Rejection::IdExists(MemberId(2));
     machine.refused(add(&second), Rejection::Cluster(again));
-    let gone = cluster::Row { member: second, incarnation: Some(77) };
+    let gone = membership::Row { member: second, incarnation: Some(77) };
     assert_eq!(machine.view().members().unwrap().removed, [gone]);
 }
 

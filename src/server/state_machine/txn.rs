@@ -9,8 +9,8 @@ use super::{
     Failure, Rejection, Reply,
     apply::Effects,
     command::{About, Replicated, Right, Space, State},
-    keys,
-    limits::Changes,
+    kv,
+    prefix_quota::Changes,
 };
 use crate::{
     mvcc::{
@@ -102,7 +102,7 @@ fn check_path(
     for operation in path.branch(request) {
         match &operation.request {
             Some(Request::RequestRange(range)) => check_range(head, range)?,
-            Some(Request::RequestPut(put)) => keys::check_put(rows, head, put)?,
+            Some(Request::RequestPut(put)) => kv::check_put(rows, head, put)?,
             Some(Request::RequestDeleteRange(_)) => {}
             Some(Request::RequestTxn(txn)) => {
                 let path = nested.next().expect("the path has one entry for each transaction");
@@ -120,7 +120,7 @@ pub(super) fn carry_out(
     path: Path,
 ) -> Result<TxnResponse, Failure> {
     let mut response = run(edit, request, path)?;
-    response.header = keys::header(edit.head());
+    response.header = kv::header(edit.head());
     Ok(response)
 }
 
@@ -134,9 +134,9 @@ fn run(edit: &mut Edit<'_, '_>, request: TxnRequest, path: Path) -> Result<TxnRe
             Some(Request::RequestRange(range)) => {
                 Some(Response::ResponseRange(mvcc::range(edit.rows(), edit.head(), &range)?))
             }
-            Some(Request::RequestPut(put)) => Some(Response::ResponsePut(keys::put(edit, put)?)),
+            Some(Request::RequestPut(put)) => Some(Response::ResponsePut(kv::put(edit, put)?)),
             Some(Request::RequestDeleteRange(range)) => {
-                Some(Response::ResponseDeleteRange(keys::delete_range(edit, range)?))
+                Some(Response::ResponseDeleteRange(kv::delete_range(edit, range)?))
             }
             Some(Request::RequestTxn(txn)) => {
                 let path = nested.next().expect("the path has one entry for each transaction");

@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 
-use super::{Judge, Position, account};
+use super::{Judge, Position, region_policy};
 use crate::{
     alarm::Alarms,
     auth::{self, Asker, Rules},
-    cluster::Members,
-    connection,
     lease::{self, Lease},
-    mvcc,
+    membership::Members,
+    migration, mvcc,
     storage::{self, Snapshot},
 };
 use base::{
@@ -55,12 +54,12 @@ impl View {
 
     /// The account of regions, if there is one.
     pub fn account(&self) -> Result<Option<Account>, storage::Error> {
-        account::read(self.keys.snapshot())
+        region_policy::read(self.keys.snapshot())
     }
 
     /// What this cluster is to the source whose data it holds.
     pub fn standby(&self) -> Result<Standby, storage::Error> {
-        connection::standby(self.keys.snapshot())
+        migration::standby(self.keys.snapshot())
     }
 
     pub fn alarms(&self) -> Result<Alarms, storage::Error> {

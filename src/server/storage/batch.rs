@@ -8,9 +8,9 @@ use rocksdb::DBRawIterator;
 use super::{
     Caching, Census, Cursor, End, Error, Found, KeyChange, Lookups, Rows, Scope, Snapshot,
     cursor::Overlay,
-    newest::{Change, Fingerprint},
     snapshot,
     tables::{self, MetaKey, Table},
+    version_cache::{Change, Fingerprint},
 };
 use base::types::{LogId, Revision};
 

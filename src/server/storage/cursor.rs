@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Caching, Error, Snapshot, tables::Table, walker::Walker};
+use super::{Caching, Error, Snapshot, raw_iterator::Walker, tables::Table};
 
 /// A batch's changes: full keys with their new value, or `None` for a removed row.
 pub(super) type Overlay = BTreeMap<Vec<u8>, Option<Bytes>>;

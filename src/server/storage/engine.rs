@@ -9,8 +9,8 @@ use rocksdb::{DB, Env, Options};
 
 use super::{
     Error, Format, Place,
+    column_families::Families,
     directory::Directory,
-    families::Families,
     generation::Generation,
     tables::{FORMAT, MetaKey, Table},
     tuning::Tuning,

@@ -13,13 +13,13 @@ use rocksdb::{ColumnFamily, DB, FlushOptions, Options, WriteBatch, WriteOptions,
 
 use super::{
     Census, Error, Sizes,
+    column_families::{self, Families},
     engine::engine_error,
-    families::{self, Families},
-    newest::Newest,
     observe::observed,
     sizes::{Account, Counted, Stored},
     tables::{self, FORMAT, MetaKey, Table},
     tuning::{LAST_LEVEL_REST_SECS, REMOVED_HEAP},
+    version_cache::Newest,
 };
 use base::types::LogId;
 
@@ -70,7 +70,7 @@ impl Generation {
         self.set("memtable_op_scan_flush_trigger", &REMOVED_HEAP.to_string())?;
         if let Some(second) = self.families.second() {
             let delay = [("bottommost_file_compaction_delay", LAST_LEVEL_REST_SECS)];
-            let set = self.db.set_options_cf(families::named(&self.db, second), &delay);
+            let set = self.db.set_options_cf(column_families::named(&self.db, second), &delay);
             set.map_err(engine_error)?;
         }
         let applied = self.read_applied()?;
@@ -91,7 +91,7 @@ impl Generation {
 
     /// The family that has the row with this stored key.
     pub(super) fn family(&self, key: &[u8]) -> &ColumnFamily {
-        families::named(&self.db, self.families.stretch(key).family)
+        column_families::named(&self.db, self.families.stretch(key).family)
     }
 
     /// Puts rows by their stored keys, and removes those without a value: all or none. There is no

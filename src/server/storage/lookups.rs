@@ -5,8 +5,8 @@ use bytes::{Bytes, BytesMut};
 use rocksdb::ReadOptions;
 
 use super::{
-    Caching, End, Error, Snapshot, cursor::Overlay, engine::engine_error, tables::Table,
-    walker::Walker,
+    Caching, End, Error, Snapshot, cursor::Overlay, engine::engine_error, raw_iterator::Walker,
+    tables::Table,
 };
 
 /// Rows to step over before a seek, removed ones included: a seek costs about as much.

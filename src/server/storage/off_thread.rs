@@ -8,8 +8,8 @@ use tokio::{
 };
 
 use super::{
-    giving_way,
-    work::{Meter, measure},
+    metering::{Meter, measure},
+    yield_cpu,
 };
 use base::panics;
 
@@ -24,7 +24,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
     let is_contained = panics::is_contained();
     let meter = Meter::current();
     let work = move || measure(meter.as_ref(), work);
-    joined(task::spawn_blocking(move || panics::inherit(is_contained, || giving_way(work)))).await
+    joined(task::spawn_blocking(move || panics::inherit(is_contained, || yield_cpu(work)))).await
 }
 
 /// Returns the result of a task that nothing aborts, or resumes its panic.

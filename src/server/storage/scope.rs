@@ -2,8 +2,8 @@
 //! itself.
 
 use super::{
+    raw_iterator::Walker,
     tables::{MetaKey, Table},
-    walker::Walker,
 };
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use std::{
 
 use rocksdb::{DB, properties};
 
-use super::{Sizes, families::Families, tables::Table};
+use super::{Sizes, column_families::Families, tables::Table};
 
 /// Bytes between two marks in the account of what was written: this is its precision.
 const MARK_BYTES: u64 = 4 << 10;

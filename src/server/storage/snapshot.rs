@@ -13,9 +13,9 @@ use super::{
     Batch, Caching, Census, Cursor, End, Error, Export, Found, Lookups, Position, Rows, Scope,
     engine::engine_error,
     generation::Generation,
-    giving_way,
-    latest::Latest,
+    read_point::Latest,
     tables::{self, MetaKey, Table},
+    yield_cpu,
 };
 use base::types::Revision;
 
@@ -102,7 +102,7 @@ impl Snapshot {
     /// # Errors
     /// [`Error::Unwanted`].
     pub(super) fn between_rows(&self) -> Result<(), Error> {
-        giving_way::step();
+        yield_cpu::step();
         match self.is_unwanted.get().is_some_and(|it| it.load(Ordering::Relaxed)) {
             true => Err(Error::Unwanted),
             false => Ok(()),

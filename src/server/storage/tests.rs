@@ -2,7 +2,7 @@
 //! while the store is open, since closing RocksDB writes what a crash would lose.
 
 mod formats;
-pub(crate) mod removed;
+pub(crate) mod tombstones;
 mod versions;
 
 use std::{fs, path::Path};

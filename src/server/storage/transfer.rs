@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{
-    Caching, Error, Position, Scope, Snapshot, Storage, generation::Generation, snapshot::Moment,
-    walker::Walker,
+    Caching, Error, Position, Scope, Snapshot, Storage, generation::Generation,
+    raw_iterator::Walker, snapshot::Moment,
 };
 
 /// Bytes at which a chunk is sent: enough that a checksum and a message per chunk cost nothing, few

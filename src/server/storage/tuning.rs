@@ -8,7 +8,7 @@ use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, Options, SliceTransform,
 };
 
-use super::{Format, Unit, families::Families, free_bytes, tables};
+use super::{Format, Unit, column_families::Families, free_bytes, tables};
 
 /// Bytes of file blocks kept in memory, including indexes and filters: a quarter of the GiB that a
 /// member may use in total.

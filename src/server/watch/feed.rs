@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::watch::published::Published;
+use crate::watch::event_batch::Published;
 use base::types::Revision;
 
 /// How far a stream may fall behind before it has to read the store instead.

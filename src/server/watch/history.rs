@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     mvcc::{self, Change, View},
-    watch::published::Published,
+    watch::event_batch::Published,
 };
 use base::{
     proto::{SharedEvent, mvccpb::KeyValue},

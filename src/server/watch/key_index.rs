@@ -1,7 +1,7 @@
 //! Which streams or watchers are interested in a key: the hub looks up streams, a stream looks up
 //! watchers.
 
-mod spans;
+mod interval_tree;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -10,8 +10,8 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::watch::key_index::spans::{Span, Spans};
 use base::types::KeyRange;
+use interval_tree::{Span, Spans};
 
 /// A set of `(range, id)` pairs that finds the ids whose range contains a given key.
 ///

@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::{
     mvcc::{self, Change},
-    watch::{BOUNDS, Batch, Bounds, WatchHub, history::History, published::key},
+    watch::{BOUNDS, Batch, Bounds, WatchHub, event_batch::key, history::History},
 };
 use base::{
     proto::{

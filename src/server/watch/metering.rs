@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 
-use crate::storage::work::Meter;
+use crate::storage::metering::Meter;
 use base::{proto::etcdserverpb::WatchResponse, types::KeyRange};
 
 /// Prices the work of one stream.

@@ -7,9 +7,9 @@ use std::{
 
 use crate::watch::{
     Batch,
+    event_batch::{Published, key},
     feed::{Feed, FeedBounds, Missed},
     key_index::KeyIndex,
-    published::{Published, key},
 };
 use base::types::KeyRange;
 

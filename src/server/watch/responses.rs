@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use prost::Message;
 
 use crate::watch::{
+    event_batch::{Published, key},
     key_index::KeyIndex,
-    published::{Published, key},
     watcher::{Watcher, fragments, response},
 };
 use base::{

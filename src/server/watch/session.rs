@@ -7,11 +7,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
     mvcc,
-    storage::{off_thread, work::measure},
+    storage::{metering::measure, off_thread},
     watch::{
         Metering, ReplayTicket, WatchHub,
+        event_batch::Published,
         history::{Chunk, Read},
-        published::Published,
         stream::{LOOK_UPS_AT_ONCE, Stream},
     },
 };

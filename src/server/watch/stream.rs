@@ -16,10 +16,10 @@ use bytes::Bytes;
 
 use crate::watch::{
     Subscription,
+    event_batch::{Published, key},
     feed::Missed,
     history::{Chunk, Participant, Read},
     key_index::KeyIndex,
-    published::{Published, key},
     responses::{ResponseBounds, Responses},
     watcher::{NO_WATCHER, Watcher, response},
 };
@@ -464,7 +464,7 @@ fn is_empty(range: &KeyRange) -> bool {
 }
 
 #[cfg(test)]
-mod bench;
+mod harness;
 
 #[cfg(test)]
 mod tests;

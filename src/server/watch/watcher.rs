@@ -4,7 +4,7 @@ use std::mem;
 
 use prost::{Message, encoding};
 
-use crate::watch::published::Published;
+use crate::watch::event_batch::Published;
 use base::{
     proto::{
         SharedEvent,

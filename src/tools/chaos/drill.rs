@@ -8,7 +8,7 @@ use tokio::signal::unix::Signal as Signals;
 
 use super::{
     fault::{Kind, LEADER, Target},
-    inflict::{Ended, Surgeon, say},
+    inject::{Ended, Surgeon, say},
 };
 use crate::up::plan::Plan;
 use base::tool::client::duration;

@@ -10,7 +10,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
 use super::run::Fault;
-use crate::output::Output;
+use crate::cluster_dir::Output;
 
 /// In the directory of `orrery up`; a line when a fault begins, and the same with its end.
 pub(crate) const JOURNAL: &str = "faults.jsonl";

@@ -12,10 +12,10 @@ use orrery_plot::{
 };
 
 use super::{
-    figures::NANOS,
-    picture::{self, Width},
+    diagram::{self, Width},
     probe::Act,
     run::History,
+    stats::NANOS,
     summary::{HOUR, Summary},
 };
 
@@ -28,7 +28,7 @@ pub(crate) fn html(
     header(&mut body, summary);
     let runs: Vec<_> = std::iter::once((history, summary)).chain(beside).collect();
     for (class, width) in [("broad", Width::Broad), ("narrow", Width::Narrow)] {
-        let _ = writeln!(body, "<div class=\"{class}\">{}</div>", picture::svg(&runs, width));
+        let _ = writeln!(body, "<div class=\"{class}\">{}</div>", diagram::svg(&runs, width));
     }
     objectives::write(&mut body, summary, beside.map(|(_, summary)| summary));
     round_trips(&mut body, summary);

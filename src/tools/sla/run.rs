@@ -98,7 +98,7 @@ impl History {
 
     fn is_of_lost_region(&self, probe: &Probe) -> bool {
         let Some(region) = self.run.regions.get(probe.region) else { return false };
-        let seconds = |nanos: u64| nanos as f64 / super::figures::NANOS as f64;
+        let seconds = |nanos: u64| nanos as f64 / super::stats::NANOS as f64;
         let (due, ended) = (seconds(probe.due), seconds(probe.ended));
         self.run.faults.iter().any(|fault| {
             fault.from <= ended && due <= fault.until && fault.lost_regions.contains(&region.name)

@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use super::{
     check::{Registers, Violation, violations},
-    figures::{
+    probe::{Act, Probe},
+    run::{Fault, History, Run},
+    stats::{
         NANOS, Tally, attainment, availability, failure_rate_bound, longest_gap, nearest_rank,
         throughput, windows,
     },
-    probe::{Act, Probe},
-    run::{Fault, History, Run},
 };
 use base::types::Level;
 

@@ -10,9 +10,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    figures::{NANOS, Tally},
     page::{self, objectives},
     probe::Probe,
+    stats::{NANOS, Tally},
     summary::Summary,
 };
 use base::tool::table::{self, Column};

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{anyhow, bail};
 
-use crate::output::{STRONG_CLIENT, State};
+use crate::cluster_dir::{STRONG_CLIENT, State};
 use base::tls::{CaSet, PEER_CA_FILE, Pair, Usage, covers};
 
 const YEARS: u32 = 10;

@@ -7,7 +7,7 @@ use super::{
     kubernetes::Plane,
     plan::{Plan, Role, Seat},
 };
-use crate::output::State;
+use crate::cluster_dir::State;
 
 /// What a cluster is being changed into.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

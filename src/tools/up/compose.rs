@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use super::launch;
 use crate::{
+    cluster_dir::{self, Container, NETWORK, Output, State, engine, said},
     detached::program,
-    output::{self, Container, NETWORK, Output, State, engine, said},
 };
 
 /// The base of the image where this machine's own release is not known to have one.
@@ -65,7 +65,7 @@ fn compose() -> anyhow::Result<Command> {
 fn project(output: &Output, state: &State) -> anyhow::Result<Command> {
     let mut command = compose()?;
     command.arg("--project-name").arg(&state.deployment);
-    command.arg("--file").arg(output.path(output::COMPOSE)).stdin(Stdio::null());
+    command.arg("--file").arg(output.path(cluster_dir::COMPOSE)).stdin(Stdio::null());
     Ok(command)
 }
 
@@ -80,16 +80,16 @@ pub(super) fn start(output: &Output, state: &State, names: &[String]) -> anyhow:
         return Ok(());
     }
     for name in names.iter().filter(|name| *name != NETWORK) {
-        let data = output.path(output::DATA).join(name);
+        let data = output.path(cluster_dir::DATA).join(name);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&data);
         made.with_context(|| data.display().to_string())?;
     }
-    output.write(output::COMPOSE, &file(output, state)?)?;
+    output.write(cluster_dir::COMPOSE, &file(output, state)?)?;
     if engine(["image", "inspect", "--format=there", &state.deployment]).is_err() {
         build(output, state)?;
     }
     for name in names {
-        let record = format!("{}/{name}.json", output::RUNNING);
+        let record = format!("{}/{name}.json", cluster_dir::RUNNING);
         output.write_json(&record, &container(state, name))?;
     }
     let mut command = project(output, state)?;
@@ -100,7 +100,7 @@ pub(super) fn start(output: &Output, state: &State, names: &[String]) -> anyhow:
 /// Gives the network ports on 127.0.0.1 for members that join. It restarts for that, so connections
 /// between regions are made again.
 pub(super) fn renew_network(output: &Output, state: &State) -> anyhow::Result<()> {
-    output.write(output::COMPOSE, &file(output, state)?)?;
+    output.write(cluster_dir::COMPOSE, &file(output, state)?)?;
     let mut command = project(output, state)?;
     command.args(["up", "--detach", "--no-build", "--no-deps", "--force-recreate", NETWORK]);
     said(&mut command).map(drop)
@@ -130,7 +130,7 @@ pub(super) async fn one_ends(output: &Output, state: &State, names: &[String]) -
 
 /// An image with the program that runs now, on the base that it was most likely made for.
 fn build(output: &Output, state: &State) -> anyhow::Result<()> {
-    let folder = output.path(output::IMAGE);
+    let folder = output.path(cluster_dir::IMAGE);
     let about = || folder.display().to_string();
     fs::create_dir_all(&folder).with_context(about)?;
     let copy = folder.join("orrery");
@@ -139,7 +139,7 @@ fn build(output: &Output, state: &State) -> anyhow::Result<()> {
     let _ = said(Command::new("strip").arg("--strip-debug").arg(&copy));
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let text = format!("FROM {}\nCOPY orrery {PROGRAM}\n", base(&release));
-    output.write(format!("{}/Dockerfile", output::IMAGE), &text)?;
+    output.write(format!("{}/Dockerfile", cluster_dir::IMAGE), &text)?;
     let arguments = ["build", "--quiet", "--tag", state.deployment.as_str()].map(OsString::from);
     let built = engine(arguments.into_iter().chain([folder.clone().into_os_string()]));
     built.context("cannot make the image").map(drop)
@@ -173,7 +173,7 @@ fn services(output: &Output, state: &State) -> Vec<Service> {
         arguments: launch::arguments(output, state, &seat.name),
         proxy: launch::proxy(state, &seat.name),
         ports: vec![ports.client],
-        own: output.path(output::DATA).join(&seat.name).display().to_string(),
+        own: output.path(cluster_dir::DATA).join(&seat.name).display().to_string(),
     });
     std::iter::once(network).chain(members).collect()
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::{model::Model, plan::Role};
 use crate::{
-    output::{
+    cluster_dir::{
         API_MODEL, CONTROL, ENDPOINTS, ENVIRONMENT, Endpoint, Output, STATE, State, TOPOLOGY,
     },
     wan::topology::{Region, Relay, Seat, Topology},

@@ -6,9 +6,9 @@
 //! it is lost with its region.
 
 mod arguments;
+mod binaries;
 mod files;
 mod pools;
-mod programs;
 mod start;
 
 use std::{path::Path, time::Duration};
@@ -16,11 +16,11 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::{files::remove, start::start_missing};
 use self::{
+    binaries::{Program, Programs},
     pools::Pool,
-    programs::{Program, Programs},
 };
+pub(crate) use self::{files::remove, start::start_missing};
 use super::{
     Arguments,
     log::Log,
@@ -28,8 +28,8 @@ use super::{
     ports,
 };
 use crate::{
+    cluster_dir::{API_MODEL, Output, STATE, State, stop},
     down,
-    output::{API_MODEL, Output, STATE, State, stop},
     wan::fault::{Part, Spot},
 };
 

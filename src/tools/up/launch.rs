@@ -14,14 +14,14 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::{
+    bootstrap::is_for_users,
     certificates, compose, files,
-    founding::is_for_users,
     plan::{Plan, Seat},
     ports::MemberPorts,
 };
 use crate::{
+    cluster_dir::{self, Output, STRONG_CLIENT, State, TOPOLOGY, stop},
     detached,
-    output::{self, Output, STRONG_CLIENT, State, TOPOLOGY, stop},
     wan::control::{self, Answer, Request},
 };
 use base::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, kv_client::KvClient};
@@ -64,7 +64,7 @@ impl Started {
         for (at, name) in state.processes().enumerate().filter(|(_, name)| is_meant(name)) {
             // A joining member that has never started is started when the cluster takes it in.
             let is_expected =
-                state.is_joining(name) && !output.path(output::DATA).join(name).exists();
+                state.is_joining(name) && !output.path(cluster_dir::DATA).join(name).exists();
             if output.running(name)?.is_some() {
                 self.running += 1;
             } else if !is_expected {
@@ -77,7 +77,7 @@ impl Started {
     }
 
     pub(crate) fn start(&mut self, output: &Output, state: &State) -> anyhow::Result<()> {
-        for dir in [output::LOGS, output::RUNNING, output::DATA] {
+        for dir in [cluster_dir::LOGS, cluster_dir::RUNNING, cluster_dir::DATA] {
             let dir = output.path(dir);
             fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
         }
@@ -163,7 +163,7 @@ pub(super) fn arguments(output: &Output, state: &State, name: &str) -> Vec<OsStr
 }
 
 fn spawn(output: &Output, state: &State, name: &str) -> anyhow::Result<Child> {
-    let server = state.plan.server.as_deref().filter(|_| name != output::NETWORK);
+    let server = state.plan.server.as_deref().filter(|_| name != cluster_dir::NETWORK);
     let mut command = detached::logged(output, name, server, arguments(output, state, name))?;
     if let Some(proxy) = proxy(state, name) {
         command.env("HTTPS_PROXY", proxy);
@@ -177,7 +177,7 @@ fn spawn(output: &Output, state: &State, name: &str) -> anyhow::Result<Child> {
 pub(super) fn proxy(state: &State, name: &str) -> Option<String> {
     let seat = state.plan.members.iter().find(|seat| seat.name == name)?;
     let at = state.plan.regions().iter().position(|region| *region == seat.region)?;
-    let host = if state.is_contained { output::NETWORK } else { "127.0.0.1" };
+    let host = if state.is_contained { cluster_dir::NETWORK } else { "127.0.0.1" };
     Some(format!("http://{name}@{host}:{}", state.ports.proxies[at]))
 }
 
@@ -196,7 +196,7 @@ fn member_arguments(output: &Output, state: &State, at: usize) -> Vec<OsString> 
     let peer = certificates::peer(state.certificate(at));
     let file = |name: String| output.path(&name).into_os_string();
     let trusted = |name| certificates::trusted(output.dir(), name).into_os_string();
-    let own_data = output.path(output::DATA).join(&seat.name);
+    let own_data = output.path(cluster_dir::DATA).join(&seat.name);
     let MemberPorts { client, peer: peers } = state.ports.members[at];
     let listen = |port: u16| format!("https://{}:{port}", state.address()).into();
     let flags: [(&str, OsString); 18] = [
@@ -255,7 +255,7 @@ fn own_flags(state: &State, seat: &Seat) -> Vec<String> {
 
 /// Returns when the network plays what the state says, whatever it began with.
 pub(super) async fn network_knows(output: &Output, state: &State) -> anyhow::Result<()> {
-    let (socket, topology) = (output.path(output::CONTROL), files::topology(state));
+    let (socket, topology) = (output.path(cluster_dir::CONTROL), files::topology(state));
     let request = Request::Load { topology };
     loop {
         match control::ask(&socket, &request).await {

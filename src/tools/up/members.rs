@@ -14,15 +14,14 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::{
+    bootstrap::{self, Account, is_for_users},
     certificates,
     change::lost_majority,
-    compose, files,
-    founding::{self, Account, is_for_users},
-    launch,
+    compose, files, launch,
     log::Log,
     plan::Role,
 };
-use crate::output::{self, Output, State, engine, stop};
+use crate::cluster_dir::{self, Output, State, engine, stop};
 use base::{
     data_dir,
     proto::etcdserverpb::{
@@ -50,7 +49,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// join anew.
 pub(super) fn given_up(output: &Output, state: &State) -> Vec<String> {
     let names = state.plan.members.iter().map(|seat| seat.name.clone());
-    let data = output.path(output::DATA);
+    let data = output.path(cluster_dir::DATA);
     let (names, dirs): (Vec<_>, Vec<_>) = names.map(|name| (name.clone(), data.join(name))).unzip();
     let given_up = data_dir::given_up(&dirs);
     names.into_iter().zip(given_up).filter_map(|(name, is_it)| is_it.then_some(name)).collect()
@@ -70,7 +69,7 @@ pub(super) fn set_aside(
         // It would start again as it was.
         let _ = engine(["rm", "--force", &compose::container(state, name).container]);
     }
-    let data = output.path(output::DATA);
+    let data = output.path(cluster_dir::DATA);
     let free = (1..).map(|number| data.join(format!("{name}.lost{number}")));
     let aside = free.into_iter().find(|path| !path.exists()).unwrap_or_default();
     match fs::rename(data.join(name), &aside) {
@@ -130,14 +129,14 @@ pub(super) async fn settle(
         }
     }
     // Refused until members in all regions that it names have said where they are.
-    let telling = until_done(CHANGE_TIMEOUT, async || founding::found(output, state).await);
+    let telling = until_done(CHANGE_TIMEOUT, async || bootstrap::found(output, state).await);
     let account = telling.await?;
     if account == Account::Founded {
         let order = state.plan.account.write_regions();
         log.info(&format!("The write region is {}", order.join(", then ")));
     }
     let Some(change) = state.change.clone() else { return Ok(account) };
-    founding::follow(output, state, &change).await?;
+    bootstrap::follow(output, state, &change).await?;
     let leaving = state.plan.members.iter().map(|seat| seat.name.clone());
     for name in leaving.filter(|name| state.is_leaving(name)).collect::<Vec<_>>() {
         leave(output, state, &name).await.with_context(|| format!("{name} can't leave"))?;
@@ -242,7 +241,7 @@ async fn add(
         return Ok(());
     }
     // What another member of that name has left would keep this one from starting.
-    remove_all(&output.path(output::DATA).join(name))?;
+    remove_all(&output.path(cluster_dir::DATA).join(name))?;
     let added = output.by_any(state, async |channel| {
         let request = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
         Ok(ClusterClient::new(channel).member_add(request).await?)
@@ -275,7 +274,7 @@ async fn leave(output: &Output, state: &State, name: &str) -> anyhow::Result<()>
     let url = state.peer_url(at);
     // If it leads all the same, it hands over when it is removed, as an etcd always does.
     if state.plan.server.is_none() {
-        let _ = founding::place(output, state).await;
+        let _ = bootstrap::place(output, state).await;
     }
     let remove = async || {
         let Some(member) = find(output, state, &url).await? else { return Ok(()) };
@@ -297,7 +296,7 @@ async fn leave(output: &Output, state: &State, name: &str) -> anyhow::Result<()>
         remove_all(&output.path(&file))?;
     }
     remove_all(&output.record(name))?;
-    remove_all(&output.path(output::DATA).join(name))
+    remove_all(&output.path(cluster_dir::DATA).join(name))
 }
 
 /// A file, or a directory with all that is in it; it may be gone already.

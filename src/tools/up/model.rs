@@ -60,7 +60,7 @@ pub(super) enum Error {
 impl Model {
     pub(super) fn parse(text: &str) -> Result<Model, Error> {
         let document: Value = serde_json::from_str(text).map_err(|error| syntax(&error, text))?;
-        crate::throughput::check_duplicates(text).map_err(|error| syntax(&error, text))?;
+        crate::rate_limit::check_duplicates(text).map_err(|error| syntax(&error, text))?;
         let document = without_nulls(document);
         check_places(&document, "")?;
         let mut reader = Reader { warnings: Vec::new() };

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use super::{Check, Standing};
 use crate::{
-    output::{Output, State},
+    cluster_dir::{Output, State},
     up::plan::Role,
 };
 use base::proto::{

@@ -9,15 +9,15 @@ use futures::future::join_all;
 
 use super::{Check, Outcome};
 use crate::{
+    cluster_dir::{self, Output, State},
     kubectl::{self, Kubectl, Node},
-    output::{self, Output, State},
 };
 
 const CHECK: &str = "kubectl get nodes";
 
 /// One for each region that has a kubeconfig.
 pub(super) async fn check_all(output: &Output, state: &State) -> Vec<Check> {
-    let folder = output.path(output::KUBECONFIG);
+    let folder = output.path(cluster_dir::KUBECONFIG);
     let entries = fs::read_dir(&folder).into_iter().flatten().filter_map(Result::ok);
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     files.retain(|path| path.extension().is_some_and(|it| it == "json"));

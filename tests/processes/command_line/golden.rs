@@ -12,7 +12,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use super::{orrery, refusals::leaves_nothing};
+use super::{invalid_input::leaves_nothing, orrery};
 use testkit::{machine::announce, peers};
 
 const FLAGS: &str = include_str!("../../golden/flags.txt");

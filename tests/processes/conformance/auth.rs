@@ -26,8 +26,8 @@ use tonic::{
 };
 
 use super::{
-    answer::{Frame, Lines},
-    words::word,
+    response::{Frame, Lines},
+    tokens::word,
 };
 
 /// A connection that says who asks.

@@ -21,8 +21,8 @@ use server::{
 use tonic::Status;
 
 use super::{
-    answer::{self, Frame, Lines},
     request::Request,
+    response::{self, Frame, Lines},
 };
 
 /// A store of its own.
@@ -42,7 +42,7 @@ impl Machine {
     pub(crate) fn answer(&mut self, request: Request) -> Option<Lines> {
         Some(match self.ask(request)? {
             Ok(lines) => lines,
-            Err(error) => answer::error(&Status::from(error)),
+            Err(error) => response::error(&Status::from(error)),
         })
     }
 

@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::{
     request::{ACTIONS, CHOSEN, KINDS, OPTIONS, ORDERS, Request, TARGETS},
+    tokens::word,
     txn,
-    words::word,
 };
 
 /// The request as it stands in a script, the `>` before each line included.

@@ -13,8 +13,9 @@ use base::proto::{
 use bytes::Bytes;
 
 use super::{
-    auth, txn,
-    words::{self, Word},
+    auth,
+    tokens::{self, Word},
+    txn,
 };
 
 /// Stands for the lease id that the server has chosen in this case.
@@ -96,7 +97,7 @@ pub(crate) fn parse(lines: &[&str]) -> Result<Request, String> {
     if !more.is_empty() {
         return Err("only a transaction has more lines".to_owned());
     }
-    let mut words = words::split(first)?;
+    let mut words = tokens::split(first)?;
     if words.first().is_some_and(|name| auth::NAMES.iter().any(|known| name.text == known)) {
         let text = words.into_iter().map(|word| String::from_utf8(word.text.to_vec()));
         return Ok(Request::Auth(text.collect::<Result<_, _>>().map_err(|it| it.to_string())?));
@@ -304,7 +305,7 @@ impl Arguments {
 
     pub(crate) fn end(mut self) -> Result<(), String> {
         if let Some(value) = self.values.next() {
-            return Err(format!("{} is one value too many", words::word(&value)));
+            return Err(format!("{} is one value too many", tokens::word(&value)));
         }
         self.options.first().map_or(Ok(()), |(name, _)| Err(format!("{name} has no place here")))
     }

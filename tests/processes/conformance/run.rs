@@ -3,11 +3,11 @@
 use std::{env, fs, path::PathBuf};
 
 use super::{
-    answer::Lines,
     machine::Machine,
+    offsets::in_numbers_of_the_server,
+    response::Lines,
     script::{Case, Exchange, Script},
     server::Server,
-    shift::in_numbers_of_the_server,
 };
 
 /// What came of some scripts on one target.

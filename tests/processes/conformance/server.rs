@@ -28,10 +28,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, service::interceptor::InterceptedService, transport::Channel};
 
 use super::{
-    answer::{self, Frame, Lines},
     auth::{self, Answer, Connection, Token},
-    observed::observe,
+    observer::observe,
     request::Request,
+    response::{self, Frame, Lines},
     watch_stream::{WatchStream, ended},
 };
 
@@ -154,7 +154,7 @@ impl Server {
         let answer = timeout(PATIENCE, self.ask(request)).await;
         match answer.unwrap_or(Ok(vec![format!("no answer for {PATIENCE:?}")])) {
             Ok(lines) => lines,
-            Err(status) => answer::error(&status),
+            Err(status) => response::error(&status),
         }
     }
 
@@ -165,7 +165,7 @@ impl Server {
         let name = || name.to_owned();
         let mut heard = Vec::new();
         if let Err(status) = stream.settle().await {
-            heard.push((Request::Silence { stream: name() }, answer::error(&status)));
+            heard.push((Request::Silence { stream: name() }, response::error(&status)));
         }
         let count = stream.events.len();
         if count > 0 {
@@ -188,7 +188,7 @@ impl Server {
         let stream = name.to_owned();
         match timeout(SILENCE, self.stream(name).control(|_| true)).await {
             Ok(Ok(progress)) => (Request::Next { stream }, frame.control(&progress)),
-            Ok(Err(status)) => (Request::Next { stream }, answer::error(&status)),
+            Ok(Err(status)) => (Request::Next { stream }, response::error(&status)),
             Err(_) => (Request::Silence { stream }, Lines::new()),
         }
     }

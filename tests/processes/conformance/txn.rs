@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{
     request::{self, Arguments, lease_id},
-    words::{self, Word},
+    tokens::{self, Word},
 };
 
 pub(crate) const TARGETS: [&str; 5] = ["version", "create", "mod", "value", "lease"];
@@ -52,7 +52,7 @@ impl Lines<'_> {
 
     fn operation(&mut self, text: &str, depth: usize) -> Result<RequestOp, String> {
         let (name, rest) = text.split_once(' ').unwrap_or((text, ""));
-        let mut arguments = Arguments::new(words::split(rest)?);
+        let mut arguments = Arguments::new(tokens::split(rest)?);
         let request = match name {
             "put" => Some(Operation::RequestPut(request::put(&mut arguments)?)),
             "range" => Some(Operation::RequestRange(request::range(&mut arguments)?)),
@@ -67,7 +67,7 @@ impl Lines<'_> {
 }
 
 fn compare(text: &str) -> Result<Compare, String> {
-    let mut words = words::split(text)?;
+    let mut words = tokens::split(text)?;
     if words.len() == 1 && words[0] == (Word { text: "empty".into(), quoted: false }) {
         return Ok(Compare::default());
     }

@@ -20,8 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::{
-    answer::{Frame, Lines},
     auth::Connection,
+    response::{Frame, Lines},
 };
 
 /// A server that has something to say does so within this; etcd looks after watchers that are

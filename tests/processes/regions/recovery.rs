@@ -19,8 +19,8 @@ use tokio::time::sleep;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::regions::{
-    DEADLINE, EAST, JAPAN, POLL, WEST, Writer, channel, keys, may_lead::stay_put, refused, regions,
-    setup, shown, three, tool, tool_at, until, until_led_from, with_users,
+    DEADLINE, EAST, JAPAN, POLL, WEST, Writer, channel, eligibility::stay_put, keys, refused,
+    regions, setup, shown, three, tool, tool_at, until, until_led_from, with_users,
 };
 use testkit::members::Cluster;
 

@@ -6,12 +6,13 @@ use chrono::{Datelike, NaiveDate};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 
 use super::*;
-use crate::tls::{provider, tests::shapes, verifier::is_for};
+use crate::tls::{provider, tests::fixtures, verifier::is_for};
 
 const SHAPES: &str = include_str!("../../../../tests/fixtures/certificates/shapes.txt");
 
 fn read(names: &str) -> Option<Vec<Certificate>> {
-    let der = |name| CertificateDer::from_pem_slice(shapes::certificate(name).as_bytes()).unwrap();
+    let der =
+        |name| CertificateDer::from_pem_slice(fixtures::certificate(name).as_bytes()).unwrap();
     names.split(',').map(|name| Certificate::read(&der(name))).collect()
 }
 

@@ -9,10 +9,10 @@ use std::{
 use clap::Args;
 use sha2::{Digest, Sha256};
 
-use super::mistaken;
+use super::diagnose;
 use crate::{
     cli::{new_member::NewMember, progress::Progress},
-    exchange::{self, Bump, LeftBehind, Restored, Settled, Source},
+    etcd_format::{self, Bump, LeftBehind, Restored, Settled, Source},
     storage::{Place, Storage},
 };
 use base::{
@@ -86,8 +86,8 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     }
     let left = left_behind(file, arguments.source_wal_dir.clone());
     match &left {
-        Some(left) => mistaken::refuse_without_log(left)?,
-        None => mistaken::refuse(file)?,
+        Some(left) => diagnose::refuse_without_log(left)?,
+        None => diagnose::refuse(file)?,
     }
     let token = arguments.member.initial_cluster_token.as_str();
     let restoring = Restoring::begin(&data_dir, token, identity).map_err(failed)?;
@@ -108,7 +108,7 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
 }
 
 fn left_behind(path: &str, wal: Option<PathBuf>) -> Option<LeftBehind> {
-    let left = exchange::find(Path::new(path))?;
+    let left = etcd_format::find(Path::new(path))?;
     Some(LeftBehind { wal: wal.unwrap_or(left.wal), ..left })
 }
 
@@ -117,10 +117,10 @@ fn fill(
     restoring: &Restoring,
     bump: Option<Bump>,
     restored: &Restored,
-) -> Result<Settled, exchange::Error> {
+) -> Result<Settled, etcd_format::Error> {
     let storage = Storage::open(Place::Directory(&restoring.state()))?;
     let mut progress = Progress::new("restoring");
-    exchange::restore(source, &storage, bump, restored, &mut |done, of| progress.at(done, of))
+    etcd_format::restore(source, &storage, bump, restored, &mut |done, of| progress.at(done, of))
 }
 
 /// Compares the file with the digest at its end.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::{exchange::Status, mvcc::HashKv};
+use crate::{etcd_format::Status, mvcc::HashKv};
 use base::{
     tool::failure::{Exit, Failure},
     types::Revision,

@@ -1,7 +1,7 @@
 //! The command line's words, formats and exit statuses.
 
 use super::*;
-use crate::{exchange::Status, mvcc::HashKv};
+use crate::{etcd_format::Status, mvcc::HashKv};
 
 #[track_caller]
 fn fails(words: &[&str], exit: Exit, message: &str) {

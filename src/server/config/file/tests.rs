@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     config::{self, Config},
-    node::upkeep::auto_compaction::Retention,
+    node::auto_compaction::Retention,
 };
 
 /// The example that etcd ships, as in older releases: with null values and obsolete keys.

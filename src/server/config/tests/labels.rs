@@ -1,7 +1,7 @@
 //! Where a member stands, and what it is for.
 
 use super::*;
-use crate::cluster::Role;
+use crate::membership::Role;
 
 #[test]
 fn a_member_says_where_it_stands() {

@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::{
     grpc::{
-        client::Client,
+        local_client::Client,
         queue::{Queue, is_put},
     },
     node::{self, WatchSession},

@@ -7,8 +7,8 @@ use futures::{FutureExt, TryStreamExt, future::ready};
 use prost::Message;
 
 use super::{
-    chunks::Chunks,
-    parts::{self, KEPT_BYTES_MAX, ROOM, Views},
+    large_response::{self, KEPT_BYTES_MAX, ROOM, Views},
+    range_stream::Chunks,
 };
 use crate::{
     mvcc::{self, Edit, Head, compaction},
@@ -72,10 +72,10 @@ fn on_the_wire(message: &impl Message) -> Vec<u8> {
 
 /// The body that a client gets for an answer that was encoded without its missing keys.
 async fn sent<T: Message>(answer: tonic::Response<T>) -> Bytes {
-    let length = parts::bytes(&answer);
+    let length = large_response::bytes(&answer);
     let mut encoded = axum::response::Response::new(Body::from(on_the_wire(answer.get_ref())));
     *encoded.extensions_mut() = answer.extensions().clone();
-    let sent = to_bytes(parts::completed(encoded).into_body(), usize::MAX).await.unwrap();
+    let sent = to_bytes(large_response::completed(encoded).into_body(), usize::MAX).await.unwrap();
     assert_eq!(sent.len(), 5 + length);
     sent
 }
@@ -88,12 +88,12 @@ async fn an_answer_is_the_same_byte_for_byte_whether_it_is_held_or_not() {
             Some(ResponseHeader { revision: 2, member_id: u64::MAX, ..Default::default() });
         let mut whole = view(&storage).keys().range(&request).unwrap();
         whole.header = header;
-        let mut read = parts::read_range(view(&storage), &request).unwrap();
+        let mut read = large_response::read_range(view(&storage), &request).unwrap();
         read.response.header = header;
         let answer = read.answer(|| views(&storage)).unwrap();
         let held = answer.get_ref().kvs.len();
         assert_eq!(held == whole.kvs.len(), is_held, "{keys} keys for {request:?}");
-        assert_eq!(held + parts::missing(&answer, 0), whole.kvs.len());
+        assert_eq!(held + large_response::missing(&answer, 0), whole.kvs.len());
         assert!(sent(answer).await == on_the_wire(&whole), "{keys} keys for {request:?}");
     }
     check(0, all(), true).await;
@@ -120,9 +120,12 @@ async fn the_ranges_of_a_transaction_are_put_where_they_belong() {
     let operations = ranges.map(|range| RequestOp { request: Some(Request::RequestRange(range)) });
     let request = TxnRequest { success: operations.into(), ..Default::default() };
     let whole = view(&storage).keys().txn(&request).unwrap();
-    let read = parts::read_txn(view(&storage), &request).unwrap();
+    let read = large_response::read_txn(view(&storage), &request).unwrap();
     let answer = read.answer(|| views(&storage)).unwrap();
-    assert_eq!([0, 1, 2, 3, 4].map(|range| parts::missing(&answer, range)), [0, 100, 0, 70, 0]);
+    assert_eq!(
+        [0, 1, 2, 3, 4].map(|range| large_response::missing(&answer, range)),
+        [0, 100, 0, 70, 0]
+    );
     assert!(sent(answer).await == on_the_wire(&whole));
 }
 
@@ -197,7 +200,7 @@ fn a_read_ends_when_nobody_waits_for_it() {
     for request in [all(), by_value, counted] {
         let view = view(&storage);
         drop(view.keys().snapshot().while_wanted());
-        let read = parts::read_range(view, &request).map(|read| read.response.count);
+        let read = large_response::read_range(view, &request).map(|read| read.response.count);
         assert_eq!(read, Err(mvcc::Error::Storage(storage::Error::Unwanted)), "{request:?}");
     }
 }

@@ -100,7 +100,7 @@ fn of_rejections() -> Vec<Status> {
 }
 
 fn of_clusters() -> Vec<Status> {
-    use cluster::Rejection as Refused;
+    use membership::Rejection as Refused;
     [
         Refused::NotFound(MemberId(1)),
         Refused::IdExists(MemberId(1)),

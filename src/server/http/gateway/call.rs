@@ -21,7 +21,7 @@ use tonic::{
 
 use super::{
     Gateway, Method,
-    failure::Failure,
+    error::Failure,
     json::{self, Json, Objects},
     metadata, page,
 };

@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use base64::{Engine, engine::general_purpose};
 use tonic::{Code, metadata::MetadataMap};
 
-use super::failure::Failure;
+use super::error::Failure;
 
 /// Prefix of headers that hold metadata, in both directions.
 const METADATA: &str = "grpc-metadata-";

@@ -3,7 +3,7 @@
 use axum::http::HeaderValue;
 
 use super::*;
-use crate::{cluster::Versions, storage::Sizes};
+use crate::{membership::Versions, storage::Sizes};
 use base::types::ClusterId;
 
 const FEATURES: &[Feature] =

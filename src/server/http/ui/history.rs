@@ -2,7 +2,7 @@
 
 use super::html::{self, escaped, key_link};
 use base::{
-    objects,
+    kubernetes,
     proto::care::{HistoryResponse, KeyVersion},
 };
 
@@ -30,10 +30,10 @@ autocapitalize="off" required><button>Show</button></form></section>"#,
 fn changes(version: &KeyVersion, before: Option<&KeyVersion>) -> String {
     let fields = |version: &KeyVersion| {
         let kv = version.kv.as_ref().filter(|kv| kv.version > 0)?;
-        Some(objects::fields(&kv.key, &kv.value))
+        Some(kubernetes::fields(&kv.key, &kv.value))
     };
     let Some(now) = fields(version) else { return String::new() };
-    let lines = objects::difference(&before.and_then(fields).unwrap_or_default(), &now);
+    let lines = kubernetes::difference(&before.and_then(fields).unwrap_or_default(), &now);
     let shown = lines.iter().take(LINES_MAX).map(|line| {
         let class = if line.starts_with('-') { "bad" } else { "good" };
         format!(r#"<div class="{class}">{}</div>"#, escaped(line))

@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{
     grpc::slow_calls,
-    node::{Status, care::Overview},
+    node::{Status, admin::Overview},
 };
 use base::{
-    objects,
+    kubernetes,
     proto::{
         care::Mark,
         mark::now_ms,
@@ -139,7 +139,7 @@ fn store(Found { status, care, .. }: &Found) -> String {
             HumanBytes(quota)
         )
     });
-    let counted = |count: fn(&crate::node::care::Survey) -> u64| {
+    let counted = |count: fn(&crate::node::admin::Survey) -> u64| {
         care.survey
             .as_ref()
             .map_or("being counted".to_owned(), |it| HumanCount(count(it)).to_string())
@@ -163,7 +163,7 @@ fn kinds(Found { care, .. }: &Found) -> String {
         let name = if kind.prefix.is_empty() {
             "other keys".to_owned()
         } else {
-            escaped(&objects::key(&kind.prefix))
+            escaped(&kubernetes::key(&kind.prefix))
         };
         [
             name,
@@ -180,8 +180,9 @@ fn kinds(Found { care, .. }: &Found) -> String {
 
 fn hot_keys(Found { care, .. }: &Found) -> String {
     let (keys, revisions) = &care.hot;
-    let rows =
-        keys.iter().map(|(key, count)| [key_link(key, 0, &objects::key(key)), count.to_string()]);
+    let rows = keys
+        .iter()
+        .map(|(key, count)| [key_link(key, 0, &kubernetes::key(key)), count.to_string()]);
     card(
         ("Hot keys", "No key was written twice lately."),
         [&format!("in the last {revisions} revisions"), "writes"],

@@ -3,8 +3,8 @@
 use crate::{
     auth::Access,
     mvcc::txn::is_serializable,
-    node::{Freshness, Priced, space::cost},
-    state_machine::{Denied, Judge, limits::Write},
+    node::{Freshness, Priced, quota::cost},
+    state_machine::{Denied, Judge, prefix_quota::Write},
 };
 use base::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,

@@ -16,7 +16,7 @@ use super::{Applier, BATCH_BYTES_MAX, Job, decode_command};
 use crate::{
     raft::{
         formats::Formats,
-        pictures::{Picture, Pictures},
+        snapshot::outgoing::{Picture, Pictures},
         type_config::{
             BadMembership, OpenEntry, OpenStoredMembership, TypeConfig, decode_membership,
             decode_stored_membership, encode_membership, encode_stored_membership,

@@ -14,7 +14,7 @@ use crate::{
     raft::{
         applied::Applied,
         apply::{Applier, ApplyHandle, Gaps},
-        pictures::Pictures,
+        snapshot::outgoing::Pictures,
         type_config::{OpenEntry, TypeConfig, log_id_to_open},
     },
     state_machine::{self, Payload, StateMachine},

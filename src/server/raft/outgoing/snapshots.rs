@@ -18,8 +18,8 @@ use crate::{
     raft::{
         apply::SnapshotData,
         message::{self, SnapshotHeld},
-        peers::PeerError,
-        pictures::{Picture, Pictures},
+        snapshot::outgoing::{Picture, Pictures},
+        transport::PeerError,
         type_config::{
             TypeConfig, encode_stored_membership, log_id_from_open, vote_from_open, vote_to_open,
         },

@@ -8,8 +8,8 @@ use prost::Message;
 
 use super::{check_alarms, users};
 use crate::{
-    connection::{self, Rejection as Refused},
     lease,
+    migration::{self, Rejection as Refused},
     mvcc::{
         self, Head,
         transfer::{self, Stored},
@@ -51,7 +51,7 @@ pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, Fai
     (copy.attempt, copy.parts) = (part.attempt, part.number + 1);
     (copy.complete, copy.floor) = (copy.complete.max(part.complete), copy.floor.max(part.floor));
     standby.copy = Some(copy);
-    connection::put_standby(batch, standby);
+    migration::put_standby(batch, standby);
     Ok(Effects::done())
 }
 
@@ -77,7 +77,7 @@ pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, Failur
     if standby.stage() == Stage::Copying {
         (standby.stage, standby.version) = (Stage::Following.into(), index);
     }
-    connection::put_standby(batch, standby);
+    migration::put_standby(batch, standby);
     Ok(Effects { reply: Reply::Copied, connections_changed: true, ..users(all, batch, rules)? })
 }
 
@@ -90,7 +90,7 @@ pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, Failur
 /// Removes an unfinished copy from a store that no member uses.
 pub fn discard_copy(storage: &Storage) -> Result<(), mvcc::Error> {
     const ROWS: u32 = 5000;
-    let mut standby = connection::standby(&storage.snapshot())?;
+    let mut standby = migration::standby(&storage.snapshot())?;
     while standby.copy.is_some() {
         let snapshot = storage.snapshot();
         let mut batch = snapshot.batch();
@@ -122,6 +122,6 @@ fn discard_rows(
     if removed.len() < rows as usize {
         standby.copy = None;
     }
-    connection::put_standby(batch, standby);
+    migration::put_standby(batch, standby);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::Machine;
 use crate::{
-    cluster::{Labels, Role},
+    membership::{Labels, Role},
     state_machine::Rejection,
 };
 use base::{

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    connection::Rejection as Refused,
-    exchange::{self, Received},
+    etcd_format::{self, Received},
+    migration::Rejection as Refused,
     mvcc::compaction,
 };
 use base::proto::connect::{
@@ -47,7 +47,7 @@ impl Machine {
     fn copy(&mut self, source: &Machine, most: usize) {
         let file = tempfile::tempfile().unwrap();
         let received = Received::open(
-            exchange::save(&source.storage.snapshot(), file).unwrap().0,
+            etcd_format::save(&source.storage.snapshot(), file).unwrap().0,
             self.view().standby().unwrap().prefix,
         );
         let (received, view) = (received.unwrap(), self.view());
@@ -101,7 +101,7 @@ impl Machine {
         let ranges = [base::types::KeyRange::From(Bytes::new())];
         let history = view.keys().history(&ranges, from, usize::MAX).unwrap().0.len();
         let saved =
-            exchange::save(view.keys().snapshot(), std::io::Cursor::new(Vec::new())).unwrap().1;
+            etcd_format::save(view.keys().snapshot(), std::io::Cursor::new(Vec::new())).unwrap().1;
         let (keys, hash) = (view.keys().range(&all).unwrap().kvs, view.keys().hash_kv(0).unwrap());
         format!("{keys:?} {count} {history} {saved} {hash:?}")
     }

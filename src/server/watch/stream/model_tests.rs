@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use proptest::prelude::*;
 
-use super::{bench::load_previous, *};
+use super::{harness::load_previous, *};
 use crate::watch::{Batch, Bounds, WatchHub, feed::FeedBounds, history::History, memory::Memory};
 use base::proto::{SharedEvent, etcdserverpb::WatchProgressRequest, mvccpb::Event};
 

@@ -1,7 +1,7 @@
 //! The rules of the protocol, one by one. `src/server/watch/stream/model_tests.rs` combines them.
 
 use super::{
-    bench::{BOUNDS, Bench, line},
+    harness::{BOUNDS, Bench, line},
     *,
 };
 use crate::watch::{Bounds, feed::FeedBounds};

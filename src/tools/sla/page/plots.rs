@@ -8,9 +8,9 @@ use orrery_plot::{
 };
 
 use crate::sla::{
-    figures::{NANOS, nearest_rank},
     probe::{Act, Probe},
     run::History,
+    stats::{NANOS, nearest_rank},
 };
 use base::types::Level;
 

@@ -2,10 +2,10 @@
 
 use std::{ffi::OsString, path::PathBuf};
 
-use super::{Component, Plane, files, programs::Program};
+use super::{Component, Plane, binaries::Program, files};
 use crate::{
-    kept,
-    output::{Output, State},
+    cluster_dir::{Output, State},
+    supervisor,
 };
 
 /// Addresses that API servers advertise: loopback is refused, and nothing connects to these.
@@ -53,7 +53,7 @@ pub(super) fn of(
         argument.push(value);
         argument
     });
-    [kept::WORD.into(), program].into_iter().chain(flags).collect()
+    [supervisor::WORD.into(), program].into_iter().chain(flags).collect()
 }
 
 type Flags = Vec<(&'static str, OsString)>;

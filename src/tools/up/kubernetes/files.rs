@@ -6,7 +6,7 @@ use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::{Master, Plane};
-use crate::output::{KUBECONFIG, KUBERNETES, Output, State};
+use crate::cluster_dir::{KUBECONFIG, KUBERNETES, Output, State};
 
 /// Its name in the directory.
 pub(super) const KWOK: &str = "kubernetes/kwok.yaml";

@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Component, Master, Plane, STOP_TIMEOUT, arguments, files, programs::Program, stop_these,
+    Component, Master, Plane, STOP_TIMEOUT, arguments, binaries::Program, files, stop_these,
 };
 use crate::{
+    cluster_dir::{Output, State},
     detached,
     kubectl::Kubectl,
-    output::{Output, State},
     up::{launch::last_words, log::Log},
 };
 

@@ -1,0 +1,67 @@
+//! Certificates by an authority that the user has already.
+
+use rustls::{
+    RootCertStore,
+    client::{WebPkiServerVerifier, danger::ServerCertVerifier},
+    pki_types::{CertificateDer, UnixTime, pem::PemObject},
+};
+
+use super::{fixtures::*, *};
+
+fn folder(cert: &str, key: &str) -> TempDir {
+    let dir = TempDir::new().unwrap();
+    write(&dir, "ca.crt", cert);
+    write(&dir, "ca.key", key);
+    dir
+}
+
+/// Two programs must agree on that.
+#[test]
+fn what_an_own_authority_signs_leads_to_it() {
+    for (name, forms) in [
+        ("own-rsa", &["own-rsa", "own-rsa-older"][..]),
+        ("own-P-256", &["own-P-256", "own-P-256-older"]),
+        ("own-P-521", &["own-P-521", "own-P-521-older"]),
+        ("own-version-1", &["own-version-1"]),
+    ] {
+        for form in forms {
+            let dir = folder(certificate(name), key(form));
+            let authority = Authority::open_or_make(dir.path(), 1).unwrap();
+            assert_eq!(authority.certificate(), certificate(name));
+            let pair = authority.issue(dir.path(), "m1", &[HOST.to_owned()], Usage::Both).unwrap();
+            let ca = dir.path().join("ca.crt");
+            pair.belongs_to(&ca, Usage::Both).unwrap();
+            assert!(!authority.has_signed_as_another(&pair.cert));
+
+            let mut roots = RootCertStore::empty();
+            roots.add(CertificateDer::from_pem_file(&ca).unwrap()).unwrap();
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
+            let certificate = CertificateDer::from_pem_file(&pair.cert).unwrap();
+            let host = ServerName::try_from(HOST).unwrap();
+            let verified = verifier.build().unwrap().verify_server_cert(
+                &certificate,
+                &[],
+                &host,
+                &[],
+                UnixTime::now(),
+            );
+            verified.unwrap_or_else(|error| panic!("{form}: {error}"));
+        }
+    }
+}
+
+#[test]
+fn what_is_no_authority_signs_nothing() {
+    #[track_caller]
+    fn check(cert: &str, key: &str, expected: &str) {
+        let error = Authority::open_or_make(folder(cert, key).path(), 1).err().unwrap();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+    let own = certificate("own-rsa");
+    check(own, key("own-P-256"), "ca.key: is not the key of /");
+    check(own, key("encrypted"), "ca.key: holds an encrypted private key");
+    check(own, "", "ca.key: holds no private key");
+    check("", key("own-rsa"), "ca.crt: holds no certificate");
+    let plain = "ca.crt: x509: certificate is not authorized to sign other certificates";
+    check(certificate("home"), key("home"), plain);
+}

@@ -1,0 +1,152 @@
+//! Handshakes with certificates as people make them.
+
+use super::*;
+
+const CERTIFICATES: &str = include_str!("../../../../tests/fixtures/certificates/certificates.pem");
+const KEYS: &str = include_str!("../../../../tests/fixtures/certificates/keys.pem");
+
+/// The section with this name in one of the files.
+fn section(text: &'static str, name: &str) -> &'static str {
+    let sections = text.split("# ").filter_map(|section| section.split_once('\n'));
+    sections.into_iter().find(|(known, _)| *known == name).unwrap().1
+}
+
+pub(crate) fn certificate(name: &str) -> &'static str {
+    section(CERTIFICATES, name)
+}
+
+pub(crate) fn key(name: &str) -> &'static str {
+    section(KEYS, name)
+}
+
+/// Writes a file with this content, and returns its path.
+pub(crate) fn write(dir: &TempDir, name: &str, content: &str) -> PathBuf {
+    let path = dir.path().join(name);
+    std::fs::write(&path, content).unwrap();
+    path
+}
+
+fn pair(dir: &TempDir, name: &str) -> Pair {
+    let cert = write(dir, &format!("{name}.crt"), certificate(name));
+    Pair { cert, key: write(dir, &format!("{name}.key"), key(name)) }
+}
+
+fn files(dir: &TempDir, name: &str, versions: Versions) -> Files {
+    let trusted = [certificate("ca"), certificate("self")].concat();
+    Files {
+        shown: pair(dir, name),
+        dialling: None,
+        trust: Trust::File(write(dir, "trusted.crt", &trusted)),
+        client_cert_auth: true,
+        revoked: None,
+        allowed: Allowed::All,
+        check_address: false,
+        protocol: Protocol { versions, ..Protocol::default() },
+        flags: FlagNames::CLIENTS,
+    }
+}
+
+/// The server's own key is one on P-521.
+#[test]
+fn clients_come_in_with_certificates_as_people_make_them() {
+    let dir = TempDir::new().unwrap();
+    for versions in [Versions::Only12, Versions::Only13] {
+        let server = ServerTls::load(&files(&dir, "home", versions), &[]).unwrap();
+        for name in ["version-1", "P-521", "self", "any-purpose", "sha512"] {
+            let client = ClientTls::load(&files(&dir, name, versions), &[]).unwrap();
+            let shaken = handshake(&server, &client);
+            assert!(shaken.is_ok(), "{name} {versions:?}: {shaken:?}");
+        }
+    }
+}
+
+#[test]
+fn whoever_shows_a_certificate_must_have_its_key() {
+    let dir = TempDir::new().unwrap();
+    for versions in [Versions::Only12, Versions::Only13] {
+        let server = ServerTls::load(&files(&dir, "home", versions), &[]).unwrap();
+        let provider = provider();
+        let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&versions.supported())
+            .unwrap()
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(skip_verify::Accept::new(&provider)));
+        let read = |name| read::pair("", "", &pair(&dir, name), &super::provider()).unwrap();
+        for (name, other) in [("version-1", "sha512"), ("sha512", "version-1")] {
+            let thief = rustls::sign::CertifiedKey::new(read(name).cert, read(other).key);
+            let thief = Arc::new(rustls::sign::SingleCertAndKey::from(thief));
+            let config = config.clone().with_client_cert_resolver(thief);
+            let refused = shake(server.current(), Arc::new(config)).err().unwrap();
+            assert!(refused.starts_with("server: "), "{name} {versions:?}: {refused}");
+        }
+    }
+}
+
+#[test]
+fn keys_are_agreed_on_as_gos_clients_prefer_it() {
+    let dir = TempDir::new().unwrap();
+    let files = files(&dir, "home", Versions::Both);
+    let (server, client) = (ServerTls::load(&files, &[]), ClientTls::load(&files, &[]));
+    let client = connect(&server.unwrap(), &client.unwrap()).unwrap();
+    let group = client.negotiated_key_exchange_group().unwrap().name();
+    assert_eq!(group, rustls::NamedGroup::X25519MLKEM768);
+}
+
+/// Before and after a certificate there is what else people have in such files.
+#[test]
+fn files_are_read_as_people_join_them() {
+    let dir = TempDir::new().unwrap();
+    let (own, authority) = (certificate("home"), certificate("ca"));
+    for joined in [
+        [own, authority].concat(),
+        [own.trim_end(), authority].concat(),
+        ["subject=CN = home\n", own, "\n\n", authority.trim_end()].concat(),
+        [own, authority].concat().replace('\n', "\r\n"),
+    ] {
+        let mut files = files(&dir, "home", Versions::Both);
+        files.shown.cert = write(&dir, "joined.crt", &joined);
+        let server = ServerTls::load(&files, &[]).unwrap();
+        let client = connect(&server, &ClientTls::load(&files, &[]).unwrap()).unwrap();
+        assert_eq!(client.peer_certificates().unwrap().len(), 2, "{joined}");
+    }
+}
+
+/// In one line, by file, and by certificate where there are several.
+#[test]
+fn what_cannot_be_used_is_named_with_the_reason() {
+    let dir = TempDir::new().unwrap();
+    let good = files(&dir, "self", Versions::Both);
+    let (own, authority) = (certificate("self"), certificate("ca"));
+    #[track_caller]
+    fn check(dir: &TempDir, good: &Files, file: &str, content: &str, expected: &str) {
+        let (mut files, path) = (good.clone(), write(dir, file, content));
+        match file {
+            "cert" => files.shown.cert = path,
+            "key" => files.shown.key = path,
+            _ => files.trust = Trust::File(path),
+        }
+        let error = ServerTls::load(&files, &[]).err().unwrap().to_string();
+        assert!(error.contains(&format!("/{file}{expected}")), "{error}");
+        assert!(!error.contains('\n'), "{error}");
+    }
+    let cut = |text: &str| text[..text.len() / 2].to_owned();
+    let cases = [
+        ("key", key("encrypted").to_owned(), ": holds an encrypted private key"),
+        ("key", key("encrypted-older").to_owned(), ": holds an encrypted private key"),
+        ("key", key("secp256k1").to_owned(), ": its private key cannot be used: it must be RSA"),
+        ("key", cut(key("self")), ": its private key is cut off"),
+        ("key", own.to_owned(), ": holds no private key, but a certificate"),
+        ("key", key("home").to_owned(), ")"),
+        ("cert", cut(own), ": certificate 1 is cut off"),
+        ("cert", own.to_owned() + &cut(authority), ": certificate 2 is cut off"),
+        ("cert", cut(own) + "\n" + authority, ": certificate 1 "),
+        ("cert", own.replace("MII", "M!I"), ": certificate 1 is damaged"),
+        ("cert", key("self").to_owned(), ": holds no certificate, but a private key"),
+        ("cert", certificate("home").to_owned(), ": tls: private key does not match public key"),
+        ("trusted", own.to_owned() + &cut(authority), ": certificate 2 is cut off"),
+        ("trusted", own.to_owned() + &own.replace("MII", "MIJ"), ": certificate 2 cannot be read"),
+    ];
+    for (file, content, expected) in cases {
+        check(&dir, &good, file, &content, expected);
+    }
+}

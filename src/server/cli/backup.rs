@@ -1,0 +1,163 @@
+//! `orrery backup list` and `status`.
+
+pub(crate) mod restore;
+pub(crate) mod verify;
+
+use clap::Args;
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::{admin::Backup, history::reader::Cluster};
+use crate::backup::{History, Span};
+use base::{
+    proto::{
+        care::{BackupStatus, CareStatusRequest, Mark},
+        mark::time,
+    },
+    tool::{
+        Format, Output,
+        client::Connection,
+        failure::{Failure, failed},
+        print,
+        table::{Column, table},
+    },
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    backup: Backup,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    connection: Connection,
+}
+
+impl List {
+    pub(crate) async fn run(self) -> Result<String, Failure> {
+        let target = self.backup.open("there is no backup to list")?;
+        let histories = History::all(&target, &self.backup.choice()).await.map_err(failed)?;
+        let mut rows = Vec::new();
+        for history in &histories {
+            for line in &history.lines {
+                let (spans, missing) = line.spans().await.map_err(failed)?;
+                let name = history.identity.name();
+                missing.iter().for_each(|what| eprintln!("Missing in history {name}: {what}."));
+                rows.extend(spans.into_iter().map(|span| Row { history, span }));
+            }
+        }
+        if rows.is_empty() {
+            return Err(failed(format!("{} has nothing that can be restored", target.url())));
+        }
+        rows.sort_by_key(|row| row.span.newest.unix_ms);
+        let columns =
+            ["CLUSTER", "FROM", "TO", "REVISIONS", "CHECKPOINTS", "SIZE", "HISTORY", "ORIGIN"];
+        Ok(match self.output.format {
+            Format::Json => format!("{:#}\n", Value::from_iter(rows.iter().map(Row::json))),
+            Format::Table => table(columns.map(Column::left), rows.iter().map(Row::cells)),
+        })
+    }
+}
+
+/// A row of the list.
+struct Row<'a> {
+    history: &'a History,
+    span: Span,
+}
+
+impl Row<'_> {
+    fn bytes(&self) -> u64 {
+        self.span.checkpoints.last().map_or(0, |name| name.bytes)
+    }
+
+    fn json(&self) -> Value {
+        let Row { history: History { cluster, identity, .. }, span } = self;
+        json!({
+            "cluster": cluster.to_string(),
+            "from": as_json(Some(span.checkpoints[0].mark())),
+            "to": as_json(Some(span.newest.mark())),
+            "checkpoints": span.checkpoints.len(),
+            "bytes": self.bytes(),
+            "history": identity.name(),
+            "origin": identity.beginning(),
+        })
+    }
+
+    fn cells(&self) -> [String; 8] {
+        let (from, to) = (self.span.checkpoints[0], self.span.newest);
+        [
+            self.history.cluster.to_string(),
+            time(from.unix_ms),
+            time(to.unix_ms),
+            format!("{} to {}", from.revision, to.revision),
+            self.span.checkpoints.len().to_string(),
+            HumanBytes(self.bytes()).to_string(),
+            self.history.identity.name(),
+            self.history.identity.beginning(),
+        ]
+    }
+}
+
+impl Status {
+    pub(crate) async fn run(self) -> Result<String, Failure> {
+        let members = Cluster::reach(&self.connection)
+            .await?
+            .status(CareStatusRequest { check_backup: true })
+            .await?;
+        let members = members.ok_or_else(|| {
+            failed("--endpoints must name an Orrery of a release that makes backups")
+        })?;
+        let Some((leader, status)) = members.iter().find_map(|it| Some((it, it.backup.as_ref()?)))
+        else {
+            return Err(failed(match members.iter().any(|it| !it.backup_to.is_empty()) {
+                true => "no backup is made now: there is no leader, or it has no --backup-to",
+                false => "no backup is made: no member has --backup-to",
+            }));
+        };
+        let BackupStatus { shipped, behind_ms, checkpoint, checkpoint_bytes, trial, .. } = *status;
+        let (to, behind, troubles) = (&leader.backup_to, behind_ms as f64 / 1e3, status.troubles());
+        print(&match self.output.format {
+            Format::Json => format!(
+                "{:#}\n",
+                json!({
+                    "target": to, "leader": leader.name, "restorable": as_json(shipped), "behindSeconds": behind,
+                    "checkpoint": as_json(checkpoint), "trial": as_json(trial), "troubles": troubles,
+                    "history": status.history.map(|history| history.name()),
+                })
+            ),
+            Format::Table => format!(
+                "Target:      {to}, written by {}\nRestorable:  {}\nBehind:      {behind:.1} s\n\
+                 Checkpoint:  {} ({})\nLast trial:  {}\n",
+                leader.name,
+                words(shipped),
+                words(checkpoint),
+                HumanBytes(checkpoint_bytes),
+                words(trial)
+            ),
+        });
+        if let Some(history) = status.history.filter(|_| self.output.format == Format::Table) {
+            print(&format!("History:     {} ({})\n", history.name(), history.beginning()));
+        }
+        if !status.is_checked {
+            eprintln!("Warning: the leader's release does not check that the objects are there.");
+        }
+        if troubles.is_empty() { Ok(String::new()) } else { Err(failed(troubles.join("; "))) }
+    }
+}
+
+fn words(mark: Option<Mark>) -> String {
+    mark.map_or("none yet".to_owned(), |mark| mark.to_string())
+}
+
+pub(crate) fn as_json(mark: Option<Mark>) -> Value {
+    mark.map_or(
+        Value::Null,
+        |mark| json!({ "revision": mark.revision, "time": time(mark.unix_ms) }),
+    )
+}

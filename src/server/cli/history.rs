@@ -1,0 +1,177 @@
+//! `orrery history`: the versions of one key, each by what it has changed.
+
+pub(crate) mod changes;
+pub(crate) mod diff;
+pub(crate) mod reader;
+pub(crate) mod scope;
+pub(crate) mod undo;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use clap::Args;
+use serde_json::json;
+use tonic::Code;
+
+use super::admin::{Backup, Fallback, Moment, moment};
+use crate::{
+    backup::{self, Goal, Stretch},
+    state_machine::Applied,
+};
+use base::{
+    kubernetes,
+    proto::{
+        care::{HistoryRequest, KeyVersion},
+        etcdserverpb::RangeRequest,
+        mark::time,
+    },
+    tool::{
+        Output,
+        client::{Connection, of_status},
+        failure::{Failure, failed},
+        print,
+        report::Report,
+    },
+};
+use diff::{difference, indented};
+use reader::{Cluster, Past, Restored, State};
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
+    // `--key` is that of the client's certificate.
+    #[arg(id = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    key: String,
+
+    /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m. What is
+    /// compacted comes from the backup [default: as far back as the cluster itself has it].
+    #[arg(long, value_name = "MOMENT", value_parser = moment)]
+    since: Option<Moment>,
+
+    #[command(flatten)]
+    fallback: Fallback,
+
+    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    connection: Connection,
+
+    #[command(flatten)]
+    backup: Backup,
+}
+
+/// By revision.
+type Versions = BTreeMap<i64, KeyVersion>;
+
+impl Arguments {
+    pub(crate) async fn run(self) -> Result<String, Failure> {
+        let (cluster, key) =
+            (Cluster::reach(&self.connection).await?, Bytes::from(self.key.clone()));
+        let (mut versions, floor) = here(&cluster, &key).await?;
+        let mut text = String::new();
+        if let Some(then) = self.start(&cluster, floor).await? {
+            let current = then
+                .range(RangeRequest { key: key.clone(), ..Default::default() })
+                .await?
+                .kvs
+                .pop();
+            let first = current.as_ref().map_or(then.revision() + 1, |kv| kv.mod_revision);
+            versions = versions.split_off(&first);
+            versions.extend(
+                current
+                    .filter(|_| !versions.contains_key(&first))
+                    .map(|kv| (first, KeyVersion { kv: Some(kv), unix_ms: 0 })),
+            );
+            if let State::Restored(mut restored) = then {
+                versions.extend(replayed(&mut restored, &key, floor).await.map_err(failed)?);
+            }
+        } else if floor > 0 {
+            text = format!(
+                "What was replaced or deleted before revision {floor} is compacted; --since reads it from a backup.\n"
+            );
+        }
+        let (key, mut report) = (kubernetes::key(&key), Report::new(self.output.format));
+        if versions.is_empty() {
+            text += &format!("{key} has no versions.\n");
+        }
+        print(&report.fields(text, &json!({ "key": key, "compactRevision": floor })));
+        print(&report.list("versions"));
+        let mut before = None;
+        for (revision, version) in &versions {
+            let kv = version.kv.as_ref().filter(|kv| kv.version > 0);
+            let lines = kv.map(|_| difference(before, kv)).unwrap_or_default();
+            let json = || {
+                json!({
+                    "revision": revision,
+                    "time": (version.unix_ms > 0).then(|| time(version.unix_ms)),
+                    "version": kv.map_or(0, |kv| kv.version),
+                    "deleted": kv.is_none(),
+                    "difference": lines,
+                })
+            };
+            print(&report.item(format!("{version}\n{}", indented(&lines)), json));
+            before = kv;
+        }
+        Ok(String::new())
+    }
+
+    /// The state that `--since` names; `None` for all versions that the cluster has.
+    async fn start<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        floor: i64,
+    ) -> Result<Option<State<'a>>, Failure> {
+        let Some(since) = self.since else { return Ok(None) };
+        let past = Past::of(cluster, &self.key, &self.backup, self.fallback).await?;
+        match past.state(Some(since)).await {
+            // Nothing is compacted, so no version since then can be missing.
+            Err(_) if floor == 0 && past.is_before_memory(since).await => {
+                eprintln!(
+                    "Warning: the cluster remembers no time that early; all versions follow."
+                );
+                Ok(None)
+            }
+            state => state.map(Some),
+        }
+    }
+}
+
+/// What the cluster has, and its compaction floor.
+async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure> {
+    let mut versions = Versions::new();
+    loop {
+        let before = versions.first_key_value().map_or(0, |(revision, _)| *revision);
+        let page = cluster.care().history(HistoryRequest { key: key.clone(), before }).await;
+        let page = page.map_err(|status| match status.code() {
+            Code::Unimplemented => {
+                failed("--endpoints must name an Orrery of a release that tells histories")
+            }
+            _ => of_status(status),
+        })?;
+        let page = page.into_inner();
+        if page.versions.is_empty() {
+            return Ok((versions, page.compact_revision));
+        }
+        let revision = |version: &KeyVersion| version.kv.as_ref().map_or(1, |kv| kv.mod_revision);
+        versions.extend(page.versions.into_iter().map(|version| (revision(&version), version)));
+    }
+}
+
+/// The versions between a restored state and the floor.
+async fn replayed(
+    restored: &mut Restored,
+    key: &Bytes,
+    floor: i64,
+) -> Result<Versions, backup::Error> {
+    let (line, mut versions) = (&restored.line, Versions::new());
+    let from = restored.restoration.reached;
+    let stretch = Stretch::find(line, from, Goal::Revision(floor.max(from.revision))).await?;
+    let mut seen = |applied: &Applied, unix_ms| {
+        let changed = applied.events.iter().filter_map(|event| event.kv.as_ref());
+        for kv in changed.filter(|kv| kv.key == key) {
+            versions.insert(kv.mod_revision, KeyVersion { kv: Some(kv.clone()), unix_ms });
+        }
+    };
+    restored.restoration.replay(&stretch, &mut |_| (), &mut seen).await?;
+    Ok(versions)
+}

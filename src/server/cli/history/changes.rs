@@ -1,0 +1,144 @@
+//! The keys that differ between two states. Only a page of each is in memory at a time.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use prost::Message;
+use tonic::Code;
+
+use super::reader::State;
+use crate::{cli::progress::Progress, mvcc::Pages};
+use base::{
+    proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
+    tool::{
+        client::of_status,
+        failure::{Failure, failed},
+    },
+};
+
+/// Keys of the first page from a cluster, and of any. Pages grow while they are small.
+const PAGE_KEYS_FIRST: i64 = 16;
+const PAGE_KEYS_MAX: i64 = 4096;
+
+/// A page of several keys that has more bytes is asked for again, with fewer keys.
+const PAGE_BYTES_MAX: usize = 16 << 20;
+
+/// A key with what it had then, and later.
+pub(crate) struct Changed {
+    pub(crate) key: Bytes,
+    pub(crate) then: Option<KeyValue>,
+    pub(crate) later: Option<KeyValue>,
+}
+
+/// Yields the keys whose values or leases differ, in their order.
+pub(crate) struct Changes<'a> {
+    sides: [Reader<'a>; 2],
+    /// Keys that both sides have together.
+    pub(crate) keys: u64,
+    pub(crate) progress: Progress,
+}
+
+struct Reader<'a> {
+    state: &'a State<'a>,
+    /// What is left, in order.
+    ranges: VecDeque<RangeRequest>,
+    /// Of the first of them, in a restored state.
+    pages: Option<Pages>,
+    limit: i64,
+    page: VecDeque<KeyValue>,
+}
+
+impl<'a> Changes<'a> {
+    /// `ranges` are in order and don't overlap.
+    pub(crate) async fn new(
+        states: [&'a State<'a>; 2],
+        ranges: &[RangeRequest],
+    ) -> Result<Changes<'a>, Failure> {
+        let mut sides = states.map(|state| {
+            let (ranges, pages, page) = Default::default();
+            Reader { state, ranges, pages, limit: PAGE_KEYS_FIRST, page }
+        });
+        let mut keys = 0;
+        for side in &mut sides {
+            for range in ranges {
+                let counted = side.state.range(RangeRequest { count_only: true, ..range.clone() });
+                let count = counted.await?.count.unsigned_abs();
+                side.ranges.extend((count > 0).then(|| range.clone()));
+                keys += count;
+            }
+        }
+        Ok(Changes { sides, keys, progress: Progress::of_keys("comparing") })
+    }
+
+    /// `None` after the last.
+    pub(crate) async fn next(&mut self) -> Result<Option<Changed>, Failure> {
+        loop {
+            for side in &mut self.sides {
+                while side.page.is_empty() && !side.ranges.is_empty() {
+                    side.read_page().await?;
+                    self.progress.add(side.page.len() as u64, self.keys);
+                }
+            }
+            let firsts = self.sides.iter().filter_map(|side| side.page.front());
+            let Some(key) = firsts.map(|kv| &kv.key).min().cloned() else { return Ok(None) };
+            let [then, later] =
+                self.sides.each_mut().map(|it| it.page.pop_front_if(|kv| kv.key == key));
+            if content(then.as_ref()) != content(later.as_ref()) {
+                return Ok(Some(Changed { key, then, later }));
+            }
+        }
+    }
+}
+
+/// What a client has written to a key: the value and the lease.
+pub(crate) fn content(kv: Option<&KeyValue>) -> Option<(&Bytes, i64)> {
+    kv.map(|kv| (&kv.value, kv.lease))
+}
+
+impl Reader<'_> {
+    /// May leave the page empty.
+    async fn read_page(&mut self) -> Result<(), Failure> {
+        let Some(range) = self.ranges.front_mut() else { return Ok(()) };
+        let has_more = match self.state {
+            State::Restored(restored) => {
+                // Lets a signal be noticed.
+                tokio::task::yield_now().await;
+                let mut pages = self
+                    .pages
+                    .take()
+                    .map_or_else(|| restored.view.pages(range), Ok)
+                    .map_err(failed)?;
+                self.page = restored.view.next_page(&mut pages).map_err(failed)?.into();
+                self.pages = Some(pages).filter(|pages| !pages.are_done());
+                self.pages.is_some()
+            }
+            State::Here(cluster, revision) => {
+                let asked =
+                    RangeRequest { revision: *revision, limit: self.limit, ..range.clone() };
+                let bytes_max = if self.limit > 1 { PAGE_BYTES_MAX } else { usize::MAX };
+                let page =
+                    match cluster.kv().max_decoding_message_size(bytes_max).range(asked).await {
+                        Err(it)
+                            if self.limit > 1
+                                && it.code() == Code::OutOfRange
+                                && it.message().contains("too large") =>
+                        {
+                            self.limit = (self.limit / 8).max(1);
+                            return Ok(());
+                        }
+                        answer => answer.map_err(of_status)?.into_inner(),
+                    };
+                if page.encoded_len() < PAGE_BYTES_MAX / 8 {
+                    self.limit = (self.limit * 2).min(PAGE_KEYS_MAX);
+                }
+                if let Some(last) = page.kvs.last() {
+                    range.key = [&last.key[..], &[0]].concat().into();
+                }
+                self.page = page.kvs.into();
+                page.more
+            }
+        };
+        self.ranges.pop_front_if(|_| !has_more);
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! Which keys `diff` and `undo` are about: a prefix, or a namespace of Kubernetes.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use clap::Args;
+
+use super::{changes::Changes, reader::State};
+use base::{
+    proto::etcdserverpb::RangeRequest,
+    tool::failure::{Failure, failed},
+    types::{REGISTRY, kind_of},
+};
+
+/// The one kind whose keys have another part before the namespace, and those parts.
+const SERVICES: (&[u8], [&[u8]; 2]) = (b"services/", [b"services/specs/", b"services/endpoints/"]);
+
+#[derive(Debug, Args)]
+pub(crate) struct Scope {
+    /// A namespace of Kubernetes, with all its objects.
+    #[arg(long, short = 'n', required_unless_present = "prefix", conflicts_with = "prefix")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    namespace: Option<String>,
+
+    /// The keys that begin with this; '' for all.
+    #[arg(long)]
+    prefix: Option<String>,
+
+    /// What the API servers have as --etcd-prefix.
+    #[arg(long, value_name = "PREFIX", default_value = "/registry")]
+    etcd_prefix: String,
+}
+
+impl Scope {
+    /// What all keys of Kubernetes begin with.
+    pub(crate) fn registry(&self) -> String {
+        format!("/{}/", self.etcd_prefix.trim_matches('/')).replace("//", "/")
+    }
+
+    /// What all keys of the scope begin with.
+    pub(crate) fn prefix(&self) -> String {
+        self.prefix.clone().unwrap_or_else(|| self.registry())
+    }
+
+    /// # Errors
+    /// A namespace is in neither state, so its name or `--etcd-prefix` is wrong.
+    pub(crate) async fn changes<'a>(
+        &self,
+        states: [&'a State<'a>; 2],
+    ) -> Result<Changes<'a>, Failure> {
+        let changes = Changes::new(states, &self.ranges(states).await?).await?;
+        let ([then, later], prefix) = (states, self.prefix());
+        match &self.namespace {
+            _ if changes.keys > 0 => {}
+            None => eprintln!("Warning: no key begins with {prefix:?} at {then} or at {later}."),
+            Some(name) => {
+                return Err(failed(format!(
+                    "there is no namespace {name} under {prefix} at {then} or at {later}; check \
+                     its name and --etcd-prefix"
+                )));
+            }
+        }
+        Ok(changes)
+    }
+
+    async fn ranges(&self, states: [&State<'_>; 2]) -> Result<Vec<RangeRequest>, Failure> {
+        let prefix = self.prefix().into_bytes();
+        let Some(namespace) = &self.namespace else { return Ok(vec![below(&prefix)]) };
+        let (mut all, more) =
+            tokio::try_join!(kinds(states[0], &prefix), kinds(states[1], &prefix))?;
+        all.extend(more);
+        if all.remove(SERVICES.0) {
+            all.extend(SERVICES.1.map(<[u8]>::to_vec));
+        }
+        let key = [&prefix[..], b"namespaces/", namespace.as_bytes()].concat().into();
+        let objects =
+            all.iter().map(|kind| below(&[&prefix, kind, namespace.as_bytes(), b"/"].concat()));
+        let mut ranges: Vec<_> =
+            objects.chain([RangeRequest { key, ..Default::default() }]).collect();
+        ranges.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(ranges)
+    }
+}
+
+/// The prefixes of Kubernetes' kinds, relative to `registry`, with one read for each.
+async fn kinds(state: &State<'_>, registry: &[u8]) -> Result<BTreeSet<Vec<u8>>, Failure> {
+    let mut next = RangeRequest { limit: 1, keys_only: true, ..below(registry) };
+    let mut kinds = BTreeSet::new();
+    while let Some(first) = state.range(next.clone()).await?.kvs.pop() {
+        let usual = [REGISTRY, first.key.strip_prefix(registry).unwrap_or_default()].concat();
+        next.key = match kind_of(&usual).strip_prefix(REGISTRY) {
+            None => [&first.key[..], &[0]].concat().into(),
+            Some(kind) => {
+                kinds.insert(kind.to_vec());
+                below(&[registry, kind].concat()).range_end
+            }
+        };
+    }
+    Ok(kinds)
+}
+
+/// The range of the keys with a prefix.
+pub(crate) fn below(prefix: &[u8]) -> RangeRequest {
+    let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => vec![0],
+    };
+    let key = Bytes::copy_from_slice(if prefix.is_empty() { &[0] } else { prefix });
+    RangeRequest { key, range_end: end.into(), ..RangeRequest::default() }
+}

@@ -1,0 +1,230 @@
+//! Carrying out an undo. A key that can't be written does not hold up the others.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use serde_json::json;
+use tonic::{Code, Status};
+
+use super::plan::{Plan, Write};
+use crate::cli::{
+    history::{changes::content, reader::Cluster},
+    progress::Progress,
+};
+use base::{
+    kubernetes,
+    proto::{
+        etcdserverpb::{
+            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+            compare::{CompareTarget, TargetUnion},
+            request_op::Request,
+            response_op::Response,
+        },
+        mvccpb::KeyValue,
+    },
+    tool::{
+        client::of_status,
+        failure::{Failure, failed},
+        report::Report,
+    },
+};
+
+/// Keys and bytes at which a transaction is sent, well within the defaults of `--max-txn-ops` and
+/// `--max-request-bytes`.
+const TXN_KEYS: usize = 100;
+const TXN_BYTES: usize = 512 << 10;
+
+/// Attempts at a transaction while the cluster is unavailable, and the pause in between.
+const ATTEMPTS: u32 = 20;
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Keys that the error names; standard output has all.
+const NAMED_MAX: usize = 20;
+
+const CHANGED: &str = "these have changed meanwhile, and were left alone";
+
+struct Writer<'a> {
+    cluster: &'a Cluster,
+    progress: Progress,
+    report: Report,
+    planned: u64,
+    done: u64,
+    /// The first keys that were left, each after the reason.
+    left: Vec<(String, String)>,
+}
+
+/// # Errors
+/// Not all keys are as planned; says which and why.
+pub(super) async fn carry_out(
+    cluster: &Cluster,
+    mut plan: Plan,
+    mut report: Report,
+) -> Result<(), Failure> {
+    let (progress, planned) = (Progress::of_keys("writing"), plan.len());
+    progress.print(&report.list("left"));
+    let mut writer = Writer { cluster, progress, report, planned, done: 0, left: Vec::new() };
+    let mut writes = std::iter::from_fn(|| plan.take().transpose()).peekable();
+    while writes.peek().is_some() {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some(write) = writes.next_if(|_| batch.len() < TXN_KEYS && bytes < TXN_BYTES) {
+            let write = write.map_err(failed)?;
+            bytes += write.encoded_len();
+            batch.push(write);
+        }
+        if let Err(status) = writer.write(&batch).await {
+            let (why, done) = (of_status(status).message, writer.done);
+            return Err(failed(format!(
+                "{why}, after {done} keys; the same command does the rest"
+            )));
+        }
+    }
+    writer.finish()
+}
+
+impl Writer<'_> {
+    async fn write(&mut self, batch: &[Write]) -> Result<(), Status> {
+        let mut parts = vec![batch];
+        while let Some(part) = parts.pop() {
+            match (self.send(part).await, part) {
+                (Ok(outcomes), _) => {
+                    for (write, has_succeeded) in part.iter().zip(outcomes) {
+                        // An attempt whose answer was lost may have written it.
+                        let is_done = has_succeeded
+                            || content(self.get(&write.key).await?.as_ref())
+                                == content(write.old.as_ref());
+                        self.note(write, Ok(is_done));
+                    }
+                }
+                (Err(status), _) if !is_refusal(&status) => return Err(status),
+                (Err(status), [only]) if status.message().contains("large") => {
+                    let outcome = self.put_unguarded(only).await;
+                    self.note(only, outcome);
+                }
+                (Err(status), [only]) => self.note(only, Err(status)),
+                (Err(_), _) => {
+                    let (first, second) = part.split_at(part.len() / 2);
+                    parts.extend([second, first]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether each key was still as it had been seen, and so was written.
+    async fn send(&self, writes: &[Write]) -> Result<Vec<bool>, Status> {
+        let txn =
+            TxnRequest { success: writes.iter().map(guarded).collect(), ..Default::default() };
+        let mut attempts = 1..ATTEMPTS;
+        let answer = loop {
+            match self.cluster.kv().txn(txn.clone()).await {
+                Err(status) if is_transient(&status) && attempts.next().is_some() => {
+                    tokio::time::sleep(RETRY).await
+                }
+                answer => break answer?.into_inner(),
+            }
+        };
+        let answers = answer.responses.into_iter().map(|it| it.response);
+        Ok(answers
+            .map(|it| matches!(it, Some(Response::ResponseTxn(txn)) if txn.succeeded))
+            .collect())
+    }
+
+    /// For a value that leaves no room for a comparison in the request. If another client writes
+    /// between the check and the put, its value is written again.
+    async fn put_unguarded(&self, write: &Write) -> Result<bool, Status> {
+        let is_as_seen =
+            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.mod_revision) == write.seen;
+        let (Some(old), true) = (&write.old, is_as_seen(&self.get(&write.key).await?)) else {
+            return Ok(false);
+        };
+        let written = self.cluster.kv().put(put(old)).await?.into_inner();
+        let (key, seen) = (write.key.clone(), written.header.unwrap_or_default().revision);
+        let before = RangeRequest { key: key.clone(), revision: seen - 1, ..Default::default() };
+        let replaced = self.cluster.kv().range(before).await?.into_inner().kvs.pop();
+        if is_as_seen(&replaced) {
+            return Ok(true);
+        }
+        self.send(&[Write { key, old: replaced, seen }]).await.map(|_| false)
+    }
+
+    async fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, Status> {
+        let asked = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        Ok(self.cluster.kv().range(asked).await?.into_inner().kvs.pop())
+    }
+
+    fn note(&mut self, write: &Write, outcome: Result<bool, Status>) {
+        self.progress.add(1, self.planned);
+        let why = match outcome {
+            Ok(true) => return self.done += 1,
+            Ok(false) => CHANGED.to_owned(),
+            Err(status) => format!("these have failed ({})", status.message()),
+        };
+        let key = kubernetes::key(&write.key);
+        self.progress.print(
+            &self.report.item(format!("left    {key}\n"), || json!({ "key": key, "reason": why })),
+        );
+        if self.left.len() < NAMED_MAX {
+            self.left.push((why, key));
+        }
+    }
+
+    fn finish(mut self) -> Result<(), Failure> {
+        let text = format!("Done for {} of them.\n", self.done);
+        self.progress.print(&self.report.fields(text, &json!({ "done": self.done })));
+        self.left.sort();
+        let sentence = |same: &[(String, String)]| {
+            let keys: Vec<&str> = same.iter().map(|(_, key)| key.as_str()).collect();
+            format!("{}: {}", same[0].0, keys.join(", "))
+        };
+        let mut sentences: Vec<_> = self.left.chunk_by(|a, b| a.0 == b.0).map(sentence).collect();
+        let more = self.planned - self.done - self.left.len() as u64;
+        sentences.extend((more > 0).then(|| format!("and {more} more")));
+        if sentences.is_empty() { Ok(()) } else { Err(failed(sentences.join("; "))) }
+    }
+}
+
+/// Whether nothing has happened, for a reason that may lie in single keys.
+fn is_refusal(status: &Status) -> bool {
+    let causes = [
+        "lease not found",
+        "too many operations",
+        "large",
+        "permission denied",
+        "exceed their limit",
+    ];
+    causes.iter().any(|words| status.message().contains(words))
+}
+
+fn is_transient(status: &Status) -> bool {
+    status.code() == Code::Unavailable || status.message().contains("too many requests")
+}
+
+fn put(old: &KeyValue) -> PutRequest {
+    PutRequest {
+        key: old.key.clone(),
+        value: old.value.clone(),
+        lease: old.lease,
+        ..Default::default()
+    }
+}
+
+/// Happens only if the key is still as it was seen.
+fn guarded(Write { key, old, seen }: &Write) -> RequestOp {
+    let unchanged = Compare {
+        target: CompareTarget::Mod.into(),
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(*seen)),
+        ..Compare::default()
+    };
+    let request = match old {
+        Some(old) => Request::RequestPut(put(old)),
+        None => Request::RequestDeleteRange(DeleteRangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        }),
+    };
+    let success = vec![RequestOp { request: Some(request) }];
+    let txn = TxnRequest { compare: vec![unchanged], success, failure: Vec::new() };
+    RequestOp { request: Some(Request::RequestTxn(txn)) }
+}

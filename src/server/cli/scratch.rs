@@ -1,0 +1,93 @@
+//! Temporary directories for decrypted stores.
+
+use std::{
+    fs::{self, File, Permissions},
+    io,
+    os::unix::fs::{MetadataExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+use crate::storage::{Place, Storage};
+use base::tool::failure::{Failure, failed};
+
+const PREFIX: &str = "orrery-decrypted-";
+
+/// Attempts at removing a directory. Threads of an interrupted restore may still add files.
+const REMOVALS: usize = 100;
+
+/// Only its owner can read it, and it is removed when it is dropped. One that a killed process has
+/// left is removed when the next is made beside it.
+pub(crate) struct Scratch {
+    path: PathBuf,
+    lock: File,
+}
+
+impl Scratch {
+    /// In `parent`, or else in `$TMPDIR`.
+    pub(crate) fn new(parent: Option<&Path>) -> Result<Scratch, Failure> {
+        let mut builder = tempfile::Builder::new();
+        builder.prefix(PREFIX).permissions(Permissions::from_mode(0o700));
+        let dir = parent
+            .map_or_else(|| builder.tempdir(), |it| builder.tempdir_in(it))
+            .map_err(failed)?;
+        let scratch = Scratch { lock: File::open(dir.path()).map_err(failed)?, path: dir.keep() };
+        if scratch.lock.try_lock().is_ok() {
+            // What can't be removed is no reason to refuse a restore.
+            let _ = scratch.remove_abandoned();
+        }
+        Ok(scratch)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// An empty store in it.
+    pub(crate) fn storage(&self) -> Result<Storage, Failure> {
+        Storage::open(Place::Directory(&self.path)).map_err(failed)
+    }
+
+    fn remove_abandoned(&self) -> io::Result<()> {
+        let owner = self.lock.metadata()?.uid();
+        for entry in fs::read_dir(self.path.with_file_name(""))?.flatten() {
+            let is_ours = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())
+                && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == owner);
+            // An empty one may not be locked yet.
+            if is_ours
+                && fs::read_dir(entry.path())?.next().is_some()
+                && File::open(entry.path())?.try_lock().is_ok()
+            {
+                fs::remove_dir_all(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if !(0..REMOVALS).any(|_| fs::remove_dir_all(&self.path).is_ok() || !self.path.exists()) {
+            eprintln!("Warning: failed to remove {}, which is not encrypted.", self.path.display());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_a_killed_process_has_left_is_removed() {
+        let parent = tempfile::tempdir().unwrap();
+        let running = Scratch::new(Some(parent.path())).unwrap();
+        let dirs = [
+            running.path(),
+            &parent.path().join(format!("{PREFIX}x")),
+            &parent.path().join("other"),
+        ];
+        dirs.iter().for_each(|dir| fs::create_dir_all(dir.join("data")).unwrap());
+        drop(Scratch::new(Some(parent.path())).unwrap());
+        assert_eq!(dirs.map(Path::exists), [true, false, true]);
+        assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 2);
+    }
+}

@@ -1,0 +1,94 @@
+//! A connection that logs in again when its token is refused. A restore, or a question to the
+//! operator, can take longer than a token lasts.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{HeaderValue, Request, Response};
+use tonic::{Status, body::Body, transport::Channel};
+use tower::{BoxError, Service, ServiceExt};
+
+use crate::source_client::LOGGED_OUT;
+use base::{
+    proto::etcdserverpb::AuthenticateRequest,
+    sync::watch,
+    tool::{
+        client::{authenticate, of_status},
+        failure::{Failure, failed},
+    },
+};
+
+/// Not for streams of requests: each request is buffered, so that it can be sent again.
+#[derive(Clone)]
+pub(crate) struct Session {
+    channel: Channel,
+    login: Option<Arc<AuthenticateRequest>>,
+    token: watch::Sender<Option<HeaderValue>>,
+}
+
+impl Session {
+    /// Logs in with a name and a password, if they are given and authentication is enabled.
+    ///
+    /// # Errors
+    /// The login is refused, or not answered.
+    pub(crate) async fn open(
+        channel: Channel,
+        login: Option<(&str, &str)>,
+    ) -> Result<Session, Failure> {
+        let login = login.map(|(name, password)| {
+            Arc::new(AuthenticateRequest { name: name.into(), password: password.into() })
+        });
+        let session = Session { channel, login, token: watch::Sender::new(None) };
+        let failure = |error: BoxError| error.downcast().map_or_else(failed, |it| of_status(*it));
+        session.log_in().await.map_err(failure)?;
+        Ok(session)
+    }
+
+    async fn log_in(&self) -> Result<(), BoxError> {
+        let Some(login) = self.login.as_deref() else { return Ok(()) };
+        let token = authenticate(self.channel.clone(), login.clone()).await?;
+        self.token.send_replace(token.map(HeaderValue::try_from).transpose()?);
+        Ok(())
+    }
+
+    async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Body>, BoxError> {
+        if let Some(token) = self.token.borrow().clone() {
+            request.headers_mut().insert("token", token);
+        }
+        let request = request.map(|bytes| Body::new(axum::body::Body::from(bytes)));
+        Ok(self.channel.clone().oneshot(request).await?)
+    }
+
+    async fn send_as_user(self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let (head, body) = request.into_parts();
+        let body = axum::body::to_bytes(axum::body::Body::new(body), usize::MAX).await?;
+        let request = Request::from_parts(head, body);
+        let response = self.send(request.clone()).await?;
+        // A request that was refused for its token has had no effect.
+        let is_stale = Status::from_header_map(response.headers())
+            .is_some_and(|status| LOGGED_OUT.iter().any(|it| status.message().ends_with(it)));
+        if !is_stale || self.login.is_none() {
+            return Ok(response);
+        }
+        self.log_in().await?;
+        self.send(request).await
+    }
+}
+
+impl Service<Request<Body>> for Session {
+    type Response = Response<Body>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(self.clone().send_as_user(request))
+    }
+}

@@ -1,0 +1,72 @@
+//! Settings of backups and of joining, and what an upgrade check is told about flags.
+
+use std::path::{Path, PathBuf};
+
+use super::{
+    Error, Url,
+    flags::{self, Effect},
+    raw::RawConfig,
+    removed::{self, Becomes},
+    validate,
+};
+use crate::backup::Access;
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Care {
+    pub backup: Option<Access>,
+    /// Peer URLs of the cluster that a member without data joins.
+    pub join: Vec<Url>,
+    pub join_token_file: Option<PathBuf>,
+    pub rebuild_source_with: Option<PathBuf>,
+    /// The names of all flags that were set.
+    pub given: Vec<String>,
+}
+
+impl Care {
+    pub fn joins(&self) -> bool {
+        !self.join.is_empty()
+    }
+}
+
+pub(super) fn check(raw: &RawConfig) -> Result<Care, Error> {
+    let file = |flag| Some(raw.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let backup = Some(raw.text("backup-to")).filter(|url| !url.is_empty()).map(|url| Access {
+        url: url.to_owned(),
+        key_file: file("backup-key-file"),
+        credentials_file: file("backup-credentials-file"),
+        metadata_service: raw.settings().backup_metadata_service,
+        ..Access::default()
+    });
+    if backup.as_ref().is_some_and(|backup| backup.key_file.is_none()) {
+        return Err(Error::NoBackupKey);
+    }
+    let join = validate::urls(raw, "join", Url::parse_advertised, Url::to_string)?;
+    if !join.is_empty() && raw.settings().force_new_cluster {
+        return Err(Error::JoinForced);
+    }
+    // Never one that is found in the path.
+    let rebuild_source_with = file("rebuild-source-with").map(|it| Path::new(".").join(it));
+    Ok(Care {
+        backup,
+        join,
+        join_token_file: file("join-token-file"),
+        rebuild_source_with,
+        given: raw.given(),
+    })
+}
+
+/// Whether this program starts with a flag.
+pub fn is_flag(name: &str) -> bool {
+    flags::find(name).is_some()
+}
+
+/// What to do about a flag that is accepted, but not as it once was.
+pub fn advice(name: &str) -> Option<String> {
+    Some(match removed::find(name).map(|removed| removed.becomes) {
+        Some(Becomes::Nothing) => format!("--{name} is no longer in etcd, and is ignored"),
+        Some(Becomes::Flag(flag)) => format!("--{name} is now --{flag}"),
+        Some(Becomes::Gate(gate)) => format!("--{name} is now --feature-gates {}", gate.name()),
+        None if flags::find(name)?.effect == Effect::Inert => format!("--{name} has no effect"),
+        None => return None,
+    })
+}

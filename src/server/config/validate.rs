@@ -1,0 +1,302 @@
+//! From settings to a [`Config`]: everything invalid is refused here.
+
+mod logging;
+mod security;
+
+use std::time::Duration;
+
+use security::{CLIENTS, Names, PEERS};
+
+use super::{
+    ClusterState, Config, Discovery, Error, Features, Founding, ListenUrl, Listeners, Url, Warning,
+    admin, auth, consistency, http, raw::RawConfig, services, timing, url,
+};
+use crate::{
+    membership::{Labels, Role},
+    node::auto_compaction::Retention,
+    settings::Settings,
+    storage,
+};
+use base::{duration, network::Proxies, tls};
+
+/// Largest `--max-request-bytes`: what one gRPC message and one log record can hold.
+const REQUEST_BYTES_MAX: usize = 1 << 30;
+
+/// The name of a nameless member in a cluster of one; the member then does not find itself there.
+const NAME_DEFAULT: &str = "default";
+
+pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
+    let mut warnings = raw.warnings.clone();
+    if raw.file.is_none() && raw.text("discovery-fallback") == "proxy" {
+        return Err(Error::FallbackToProxy);
+    }
+    let log = logging::options(&raw)?;
+    let name = raw.text("name").to_owned();
+    let peers = listeners(&raw, &PEERS, &mut warnings)?;
+    let clients = listeners(&raw, &CLIENTS, &mut warnings)?;
+    let http = http::http(&raw, &clients)?;
+    let metrics_listen = extra_listeners(&raw, METRICS, &clients)?;
+    // With a file, etcd uses its default.
+    if raw.is_set("listen-client-urls")
+        && !raw.is_set("advertise-client-urls")
+        && raw.file.is_none()
+    {
+        return Err(Error::NoAdvertiseClientUrls);
+    }
+    let discovery = Discovery::parse(&raw)?;
+    let config = Config {
+        founding: founding(&raw, &name, &peers.advertise, &discovery)?,
+        data_dir: data_dir(&raw, &name).into(),
+        wal_dir: Some(raw.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Into::into),
+        name,
+        labels: labels(&raw)?,
+        proxies: Proxies::default(),
+        // Without URLs the flag has its default, which does not say where the member is.
+        peer_urls_are_set: raw.is_set(PEERS.advertise) && !raw.text(PEERS.advertise).is_empty(),
+        // With a discovery token, the other one is ignored.
+        token_is_set: raw.is_set("initial-cluster-token")
+            && !matches!(discovery, Discovery::Registry(_)),
+        discovery,
+        timing: timing::timing(&raw, &mut warnings)?,
+        settings: settings(&raw)?,
+        auto_compaction: auto_compaction(&raw)?,
+        corruption: services::corruption_checks(&raw)?,
+        care: admin::check(&raw)?,
+        features: features(&raw, &mut warnings)?,
+        auth: auth::check(&raw, &mut warnings)?,
+        consistency: consistency::defaults(&raw, [&clients.listen, &http.listen], &mut warnings)?,
+        http,
+        tracing: services::tracing(&raw)?,
+        peers,
+        clients,
+        metrics_listen,
+        log,
+    };
+    // Checked whether or not there are certificates for it.
+    security::protocol(&raw)?;
+    Ok((config, warnings))
+}
+
+fn labels(raw: &RawConfig) -> Result<Labels, Error> {
+    let text = |flag| raw.text(flag).to_owned();
+    // Its value has been checked.
+    let role = Role::parse(raw.text("role")).unwrap_or_default();
+    let labels = Labels { region: text("region"), zone: text("zone"), role: role.into() };
+    if labels.region.is_empty() && !labels.zone.is_empty() {
+        return Err(Error::ZoneWithoutRegion(labels.zone));
+    }
+    match role {
+        Role::Witness if raw.settings().force_new_cluster => Err(Error::WitnessForced),
+        Role::Read if raw.settings().force_new_cluster => Err(Error::ReaderForced),
+        Role::Voter | Role::Read | Role::Witness => Ok(labels),
+    }
+}
+
+fn data_dir(raw: &RawConfig, name: &str) -> String {
+    match raw.text("data-dir") {
+        given if raw.is_set("data-dir") && !given.is_empty() => given.to_owned(),
+        default => {
+            let default = if default.is_empty() { "${name}.orrery" } else { default };
+            default.replace("${name}", name)
+        }
+    }
+}
+
+/// The URLs of a flag, sorted, each once.
+pub(super) fn urls<T>(
+    raw: &RawConfig,
+    flag: &'static str,
+    parse: impl Fn(&str) -> Result<T, url::Error>,
+    text: impl Fn(&T) -> String,
+) -> Result<Vec<T>, Error> {
+    parse_urls(raw, flag, parse, text).map_err(|why| Error::BadUrls { flag, why })
+}
+
+fn parse_urls<T>(
+    raw: &RawConfig,
+    flag: &'static str,
+    parse: impl Fn(&str) -> Result<T, url::Error>,
+    text: impl Fn(&T) -> String,
+) -> Result<Vec<T>, url::Error> {
+    let value = match raw.text(flag) {
+        // To etcd, a flag without URLs is not set.
+        "" => super::flags::find(flag).map_or("", |flag| flag.default),
+        value => value,
+    };
+    let parts = value.split(',').filter(|_| !value.is_empty());
+    let mut urls = parts.map(parse).collect::<Result<Vec<T>, url::Error>>()?;
+    urls.sort_by_cached_key(&text);
+    urls.dedup_by_key(|url| text(url));
+    Ok(urls)
+}
+
+fn listen_urls(raw: &RawConfig, flag: &'static str) -> Result<Vec<ListenUrl>, Error> {
+    urls(raw, flag, ListenUrl::parse, |listen| listen.url.to_string())
+}
+
+/// Flags whose URLs are served with the clients' certificate.
+const CLIENT_LISTENERS: [&str; 3] = ["listen-client-urls", "listen-client-http-urls", METRICS];
+
+const METRICS: &str = "listen-metrics-urls";
+
+fn listeners(
+    raw: &RawConfig,
+    names: &Names,
+    warnings: &mut Vec<Warning>,
+) -> Result<Listeners, Error> {
+    let listen = listen_urls(raw, names.listen)?;
+    let advertise = parse_urls(raw, names.advertise, Url::parse_advertised, Url::to_string);
+    let advertise = advertise.map_err(|why| {
+        let value = raw.text(names.advertise).to_owned();
+        match names.advertise == PEERS.advertise {
+            true => Error::BadPeerUrls { value, why },
+            false => Error::BadClientUrls { value, why },
+        }
+    })?;
+    // Members prepare to call each other, whatever they listen on.
+    let is_needed = names.listen == PEERS.listen || clients_need_tls(raw)?;
+    let tls = security::source(raw, names, is_needed, warnings)?;
+    for listener in &listen {
+        let url = &listener.url;
+        if url.tls && tls == tls::Source::None {
+            return Err(no_certificate(names, url));
+        }
+        if !url.tls && security::is_asked_for(raw, names) {
+            warnings.push(Warning::TlsUnused(format!("--{} {url}", names.listen)));
+        }
+    }
+    Ok(Listeners { listen, advertise, tls })
+}
+
+fn clients_need_tls(raw: &RawConfig) -> Result<bool, Error> {
+    for flag in CLIENT_LISTENERS {
+        if listen_urls(raw, flag)?.iter().any(|listen| listen.url.tls) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn no_certificate(names: &Names, url: &Url) -> Error {
+    let what = if names.listen == PEERS.listen { "peer url" } else { "client url" };
+    let flags = format!("--{}, --{}", names.tls.cert, names.tls.key);
+    Error::NoCertificate { what, url: url.to_string(), flags }
+}
+
+/// Listeners as well as the clients' own, with the clients' certificate.
+pub(super) fn extra_listeners(
+    raw: &RawConfig,
+    flag: &'static str,
+    clients: &Listeners,
+) -> Result<Vec<ListenUrl>, Error> {
+    let listen = listen_urls(raw, flag)?;
+    match listen.iter().find(|listener| listener.url.tls) {
+        Some(_) if clients.tls == tls::Source::None && flag == METRICS => {
+            Err(Error::NoMetricsCertificate)
+        }
+        Some(listener) if clients.tls == tls::Source::None => {
+            Err(no_certificate(&CLIENTS, &listener.url))
+        }
+        _ => Ok(listen),
+    }
+}
+
+fn founding(
+    raw: &RawConfig,
+    name: &str,
+    advertise: &[Url],
+    discovery: &Discovery,
+) -> Result<Founding, Error> {
+    let state = match raw.text("initial-cluster-state") {
+        "new" => ClusterState::New,
+        "existing" => ClusterState::Existing,
+        "" if raw.file.is_some() => ClusterState::New,
+        other => return Err(Error::UnknownClusterState(other.to_owned())),
+    };
+    // A member that is told of no other one is the cluster, whatever its name and URLs.
+    let own = |name: &str| vec![(name.to_owned(), advertise.to_vec())];
+    let token = raw.text("initial-cluster-token").to_owned();
+    match discovery {
+        // Only until the others are known; the ids come from this token.
+        Discovery::Registry(registry) => {
+            Ok(Founding { state, token: registry.token.clone(), members: own(name) })
+        }
+        Discovery::Srv(_) => Ok(Founding { state, token, members: own(name) }),
+        Discovery::None if raw.is_set("initial-cluster") => {
+            Founding::parse(raw.text("initial-cluster"), state, token)
+        }
+        Discovery::None => {
+            let name = if name.is_empty() { NAME_DEFAULT } else { name };
+            Ok(Founding { state, token, members: own(name) })
+        }
+    }
+}
+
+fn out_of_range(raw: &RawConfig, flag: &'static str, why: &'static str) -> Error {
+    Error::OutOfRange { flag, value: raw.text(flag).to_owned(), why }
+}
+
+/// The plain settings; the few that have bounds are checked.
+fn settings(raw: &RawConfig) -> Result<Settings, Error> {
+    let settings = raw.settings();
+    for (flag, value, most, why) in [
+        (
+            "max-request-bytes",
+            settings.max_request_bytes,
+            REQUEST_BYTES_MAX,
+            "expected at most 1073741824 (1 GiB)",
+        ),
+        ("max-txn-ops", settings.max_txn_ops, u32::MAX as usize, "expected at most 4294967295"),
+    ] {
+        if value == 0 {
+            return Err(out_of_range(raw, flag, "expected 1 or more"));
+        }
+        if value > most {
+            return Err(out_of_range(raw, flag, why));
+        }
+    }
+    if storage::Format::of(settings.store_format).is_none() {
+        return Err(out_of_range(raw, "store-format", "expected 1 or 2"));
+    }
+    if settings.max_learners < 0 {
+        return Err(Error::NegativeLearners);
+    }
+    Ok(settings)
+}
+
+fn auto_compaction(raw: &RawConfig) -> Result<Option<Retention>, Error> {
+    let retention = match raw.text("auto-compaction-retention") {
+        "" => "0",
+        retention => retention,
+    };
+    let whole = retention.parse::<u64>().ok();
+    let bad = || Error::BadRetention(duration::refusal(retention));
+    match raw.text("auto-compaction-mode") {
+        "periodic" => {
+            // A bare number means hours.
+            let period = match whole {
+                Some(hours) => hours.checked_mul(3_600).map(Duration::from_secs),
+                None => duration::parse(retention),
+            };
+            match period.ok_or_else(bad)? {
+                Duration::ZERO => Ok(None),
+                period => Ok(Some(Retention::Period(period))),
+            }
+        }
+        "revision" => match whole.ok_or_else(bad)? {
+            0 => Ok(None),
+            revisions => Ok(Some(Retention::Revisions(revisions))),
+        },
+        "" => Err(Error::NoCompactionMode),
+        mode => Err(Error::UnknownCompactionMode(mode.to_owned())),
+    }
+}
+
+fn features(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Features, Error> {
+    let features = raw.features();
+    if features.lease_checkpoint_persist && !features.lease_checkpoint {
+        return Err(Error::CheckpointPersist);
+    }
+    warnings.extend(features.changed().filter(|gate| !gate.acts()).map(Warning::GateNoEffect));
+    Ok(features)
+}

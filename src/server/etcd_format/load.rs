@@ -1,0 +1,248 @@
+//! The buckets of an etcd file as tables.
+
+use std::{collections::BTreeSet, fs::File, path::Path};
+
+use prost::Message;
+
+use super::{Bump, Error, LeftBehind, Restored, Settled, finalize::settle, names, replay};
+use crate::{
+    alarm::{Alarm, Alarms, Kind},
+    auth,
+    lease::{self, Lease},
+    mvcc::{
+        Head, Live,
+        transfer::{self, Stored, parse_etcd_key},
+    },
+    state_machine::StateMachine,
+    storage::{Batch, Place, Storage, tables::Table},
+};
+use base::{
+    bbolt::Database,
+    proto::{etcddisk, etcdserverpb::AlarmMember, mvccpb::KeyValue},
+    types::{LeaseId, MemberId, Revision},
+};
+
+/// Bytes of rows that are written in one batch.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Attached keys that are written in one batch.
+const BATCH_ATTACHMENTS: usize = 10_000;
+
+/// Where a state comes from.
+#[derive(Clone, Copy, Debug)]
+pub enum Source<'a> {
+    /// A saved file.
+    File(&'a Path),
+    /// What etcd left behind.
+    DataDir(&'a LeftBehind),
+}
+
+/// Fills an empty store. `progress` gets the bytes of the file read so far, and how many there are.
+pub fn restore(
+    source: Source<'_>,
+    storage: &Storage,
+    bump: Option<Bump>,
+    restored: &Restored,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Settled, Error> {
+    let (database, entries, term) = match source {
+        Source::File(path) => {
+            let failed = |error| Error::File { path: path.to_owned(), error };
+            let database = Database::open(File::open(path).map_err(failed)?)?;
+            let term = meta_number(&database, names::TERM)?;
+            (database, Vec::new(), term)
+        }
+        Source::DataDir(left) => {
+            let opened = left.open()?;
+            (opened.database, opened.wal.entries, opened.wal.term)
+        }
+    };
+    fill(&database, &entries, storage, progress)?;
+    drop(database);
+    settle(storage, term, bump, restored)
+}
+
+/// Loads a file into an empty store, and applies the entries that follow it.
+pub(super) fn fill(
+    database: &Database,
+    entries: &[etcddisk::Entry],
+    storage: &Storage,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(), Error> {
+    load(database, storage, progress)?;
+    replay::replay(&mut StateMachine::open(storage.clone())?, entries)
+}
+
+/// Reads all that [`fill`] would, and keeps nothing.
+pub(super) fn check(database: &Database) -> Result<(), Error> {
+    floor(database)?;
+    if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {
+        while let Some((key, message)) = rows.next_row()? {
+            let bad = |what: &str| row(names::KEY, format!("{}: {what}", hex(key)));
+            parse_etcd_key(key).ok_or_else(|| bad("no revision"))?;
+            KeyValue::decode(message).map_err(|error| bad(&error.to_string()))?;
+        }
+    }
+    let storage = Storage::open(Place::Memory)?;
+    small_buckets(database, &mut storage.snapshot().batch()).map(drop)
+}
+
+/// A number in the bucket `meta`; 0 if it is not there.
+pub(super) fn meta_number(database: &Database, name: &str) -> Result<u64, Error> {
+    let meta = database.small_bucket(names::META)?;
+    let bytes = meta.get(name.as_bytes()).map_or(&[0; 8][..], Vec::as_slice).try_into();
+    bytes.map(u64::from_be_bytes).map_err(|_| row(names::META, format!("{name} is not a number")))
+}
+
+/// Takes over everything that does not belong to the old cluster.
+fn load(
+    database: &Database,
+    storage: &Storage,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(), Error> {
+    let (floor, is_compacted) = floor(database)?;
+    let newest = keys(database, storage, progress)?;
+    let revision = newest.into_iter().chain(floor).fold(Revision::EMPTY_STORE, Ord::max);
+    let head = Head { revision, floor };
+    let snapshot = storage.snapshot();
+    let mut batch = snapshot.batch();
+    transfer::put_head(&mut batch, head, is_compacted);
+    let leases = small_buckets(database, &mut batch)?;
+    batch.write()?;
+    attach(storage, head, &leases)
+}
+
+/// Leases, alarms, users and roles. Returns the ids of the leases.
+fn small_buckets(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
+    let leases = leases(database, batch)?;
+    // Also for a restore: they decide which entries of the log are refused.
+    alarms(database, batch)?;
+    if let Some(state) = auth_state(database)? {
+        state.put(batch);
+    }
+    same_rows(database, batch, names::AUTH_USERS, Table::Users)?;
+    same_rows(database, batch, names::AUTH_ROLES, Table::Roles)?;
+    Ok(leases)
+}
+
+/// The compaction floor, and whether etcd had removed everything below it.
+pub(super) fn floor(database: &Database) -> Result<(Option<Revision>, bool), Error> {
+    let meta = database.small_bucket(names::META)?;
+    let revision = |name: &str| match meta.get(name.as_bytes()) {
+        None => Ok(None),
+        // Revision 0 is not a valid revision, but the floor can be there.
+        Some(key) if key.starts_with(&[0; 8]) => Ok(Some(Revision::BEFORE_ALL)),
+        Some(key) => match parse_etcd_key(key) {
+            Some((at, _)) => Ok(Some(at.main)),
+            None => Err(row(names::META, format!("{name} is not a revision"))),
+        },
+    };
+    let finished = revision(names::FINISHED_COMPACTION)?;
+    let floor = finished.max(revision(names::SCHEDULED_COMPACTION)?);
+    Ok((floor, floor == finished))
+}
+
+/// The newest revision that has a row.
+fn keys(
+    database: &Database,
+    storage: &Storage,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Option<Revision>, Error> {
+    let Some(mut rows) = database.bucket(names::KEY.as_bytes())? else { return Ok(None) };
+    let (mut newest, mut read) = (None, 0);
+    loop {
+        let snapshot = storage.snapshot();
+        let (mut batch, mut bytes) = (snapshot.batch(), 0);
+        while bytes < BATCH_BYTES
+            && let Some((key, message)) = rows.next_row()?
+        {
+            bytes += key.len() + message.len();
+            let bad = |what: &str| row(names::KEY, format!("{}: {what}", hex(key)));
+            let (at, tombstone) = parse_etcd_key(key).ok_or_else(|| bad("no revision"))?;
+            transfer::put(&mut batch, Stored { at, tombstone, message })
+                .map_err(|error| bad(&error.to_string()))?;
+            newest = Some(at.main);
+        }
+        batch.write()?;
+        if bytes == 0 {
+            return Ok(newest);
+        }
+        read += bytes as u64;
+        progress(read, database.size());
+    }
+}
+
+fn leases(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
+    let mut ids = BTreeSet::new();
+    let Some(mut rows) = database.bucket(names::LEASE.as_bytes())? else { return Ok(ids) };
+    while let Some((key, message)) = rows.next_row()? {
+        let bad = |what: String| row(names::LEASE, format!("{}: {what}", hex(key)));
+        let message = etcddisk::Lease::decode(message).map_err(|error| bad(error.to_string()))?;
+        let id = LeaseId::from_wire(message.id).ok_or_else(|| bad("no id".to_owned()))?;
+        let remaining_secs = (message.remaining_ttl > 0).then_some(message.remaining_ttl);
+        lease::table::put(batch, &Lease { id, ttl_secs: message.ttl, remaining_secs });
+        ids.insert(id);
+    }
+    Ok(ids)
+}
+
+/// Attaches keys to their leases, which follows from the keys.
+fn attach(storage: &Storage, head: Head, leases: &BTreeSet<LeaseId>) -> Result<(), Error> {
+    let snapshot = storage.snapshot();
+    let mut live = Live::over_all(&snapshot, head.revision)?;
+    let (mut batch, mut count) = (snapshot.batch(), 0);
+    while let Some(version) = live.step()? {
+        let Some(id) = version.lease.filter(|id| leases.contains(id)) else { continue };
+        lease::table::attach(&mut batch, id, &live.key()?);
+        count += 1;
+        if count % BATCH_ATTACHMENTS == 0 {
+            std::mem::replace(&mut batch, snapshot.batch()).write()?;
+        }
+    }
+    Ok(batch.write()?)
+}
+
+fn alarms(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
+    let mut alarms = Alarms::default();
+    for key in database.small_bucket(names::ALARM)?.into_keys() {
+        let alarm = AlarmMember::decode(key.as_slice())
+            .map_err(|error| row(names::ALARM, error.to_string()))?;
+        if let Some(kind) = Kind::from_wire(alarm.alarm) {
+            alarms.activate(batch, Alarm { kind, member: MemberId(alarm.member_id) });
+        }
+    }
+    Ok(())
+}
+
+/// `None` if the file says nothing of it.
+pub(super) fn auth_state(database: &Database) -> Result<Option<auth::table::State>, Error> {
+    let rows = database.small_bucket(names::AUTH)?;
+    let Some(revision) = rows.get(names::AUTH_REVISION.as_bytes()) else { return Ok(None) };
+    let revision = revision.as_slice().try_into().map(u64::from_be_bytes);
+    let revision = revision
+        .map_err(|_| row(names::AUTH, format!("{} is not a number", names::AUTH_REVISION)))?;
+    let enabled = rows.get(names::AUTH_ENABLED.as_bytes()).is_some_and(|row| row == &[1]);
+    Ok(Some(auth::table::State { enabled, revision }))
+}
+
+/// Copies a bucket that has the same rows as a table.
+fn same_rows(
+    database: &Database,
+    batch: &mut Batch<'_>,
+    bucket: &'static str,
+    table: Table,
+) -> Result<(), Error> {
+    let Some(mut rows) = database.bucket(bucket.as_bytes())? else { return Ok(()) };
+    while let Some((key, value)) = rows.next_row()? {
+        batch.put(table, key, value.to_vec());
+    }
+    Ok(())
+}
+
+pub(super) fn row(bucket: &'static str, what: String) -> Error {
+    Error::Row { bucket, what }
+}
+
+fn hex(key: &[u8]) -> String {
+    key.iter().map(|byte| format!("{byte:02x}")).collect()
+}

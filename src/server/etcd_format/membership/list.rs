@@ -1,0 +1,202 @@
+//! etcd's list of members, and what entries of its log do to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use serde::Deserialize;
+
+use super::v2_store;
+use crate::etcd_format::{Error, replay::NORMAL};
+use base::proto::{
+    etcddisk::{
+        ConfChange, Entry, InternalRaftRequest, MemberAttributesSet, V2Request, conf_change::Type,
+    },
+    etcdserverpb::Member,
+};
+
+/// The type of entries that hold a `ConfChange`.
+const CHANGE: i32 = 1;
+
+#[derive(Debug, Default)]
+pub(super) struct List {
+    pub(super) members: BTreeMap<u64, Member>,
+    pub(super) removed: BTreeSet<u64>,
+    pub(super) has_v2_keys: bool,
+    /// Learners whose peer URLs were updated under [`Rules::Old`].
+    updated_learners: BTreeSet<u64>,
+}
+
+/// What differs between etcd's releases.
+pub(super) enum Rules {
+    /// Up to 3.5 there is one learner at most. Some patch releases list a learner as a voter once
+    /// its peer URLs are updated, although Raft does not count it, and then accept another one.
+    Old {
+        /// The ids in the bbolt file, which tell whether that has happened.
+        known: BTreeSet<u64>,
+    },
+    New {
+        max_learners: u64,
+    },
+}
+
+/// A change of members as it was proposed.
+pub(super) struct Change {
+    pub(super) kind: Type,
+    /// Only the id, for a removal or a promotion.
+    pub(super) member: Member,
+    is_promotion: bool,
+}
+
+/// A member, or some of its attributes.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MemberJson {
+    id: u64,
+    /// Null in a promotion.
+    #[serde(rename = "peerURLs")]
+    peer_urls: Option<Vec<String>>,
+    #[serde(rename = "isLearner")]
+    is_learner: bool,
+    #[serde(rename = "isPromote")]
+    is_promote: bool,
+    name: String,
+}
+
+impl From<MemberJson> for Member {
+    fn from(MemberJson { id, peer_urls, is_learner, name, .. }: MemberJson) -> Member {
+        let peer_ur_ls = peer_urls.unwrap_or_default();
+        Member { id, name, peer_ur_ls, client_ur_ls: Vec::new(), is_learner }
+    }
+}
+
+/// A member from etcd's JSON; fields that are missing are empty.
+pub(super) fn member(json: &[u8]) -> serde_json::Result<Member> {
+    serde_json::from_slice::<MemberJson>(json).map(Member::from)
+}
+
+/// An id as etcd writes it in keys.
+pub(super) fn id(hex: &str) -> Option<u64> {
+    u64::from_str_radix(hex, 16).ok()
+}
+
+impl Change {
+    /// # Errors
+    /// The entry holds no change that etcd proposes.
+    pub(super) fn of(entry: &Entry) -> Result<Change, Error> {
+        let read = || {
+            let change = ConfChange::decode(entry.data.clone()).ok()?;
+            let kind = Type::try_from(change.r#type).ok().filter(|_| entry.r#type == CHANGE)?;
+            let json: MemberJson = match kind {
+                Type::Remove => MemberJson::default(),
+                _ => serde_json::from_slice(&change.context).ok()?,
+            };
+            let is_promotion = json.is_promote;
+            Some(Change {
+                kind,
+                member: Member { id: change.member_id, ..json.into() },
+                is_promotion,
+            })
+        };
+        let what = "it is no change of members that etcd makes";
+        read().ok_or_else(|| Error::Entry { index: entry.index, what: what.to_owned() })
+    }
+}
+
+impl List {
+    /// Applies an entry as etcd does: a change that fails its checks changes nothing.
+    pub(super) fn apply(&mut self, entry: &Entry, rules: &Rules) -> Result<(), Error> {
+        if entry.r#type == NORMAL {
+            self.publish(entry);
+            return Ok(());
+        }
+        let Change { kind, member, is_promotion } = Change::of(entry)?;
+        let id = member.id;
+        let others = self.members.values().filter(|other| other.id != id);
+        let is_taken =
+            others.flat_map(|it| &it.peer_ur_ls).any(|it| member.peer_ur_ls.contains(it));
+        let has_room = !member.is_learner || self.has_room_for_learner(id, rules);
+        match (kind, self.members.get_mut(&id)) {
+            _ if self.removed.contains(&id) => {}
+            (Type::Remove, Some(_)) => {
+                self.members.remove(&id);
+                self.removed.insert(id);
+            }
+            (Type::Add | Type::AddLearner, Some(known)) if is_promotion => known.is_learner = false,
+            (Type::Add | Type::AddLearner, None) if !is_promotion && !is_taken && has_room => {
+                self.members.insert(id, member);
+            }
+            (Type::Update, Some(known)) if !is_taken => {
+                known.peer_ur_ls = member.peer_ur_ls;
+                if known.is_learner && matches!(rules, Rules::Old { .. }) {
+                    self.updated_learners.insert(id);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn has_room_for_learner(&self, id: u64, rules: &Rules) -> bool {
+        let mut learners = self.members.values().filter(|member| member.is_learner);
+        match rules {
+            Rules::New { max_learners } => (learners.count() as u64) < *max_learners,
+            Rules::Old { known } => {
+                learners.all(|it| self.updated_learners.contains(&it.id) && known.contains(&id))
+            }
+        }
+    }
+
+    /// Notes the name that a member publishes when it starts, if that is what the entry does.
+    fn publish(&mut self, entry: &Entry) {
+        let v2 = match InternalRaftRequest::decode(entry.data.clone()) {
+            Ok(InternalRaftRequest { cluster_member_attr_set: Some(set), .. }) => {
+                let set = MemberAttributesSet::decode(set).unwrap_or_default();
+                return self.name(set.member_id, set.attributes.unwrap_or_default().name);
+            }
+            Ok(InternalRaftRequest { v2: Some(v2), .. }) => v2,
+            // Requests of version 3 have a header.
+            Ok(InternalRaftRequest { header: Some(_), .. }) => return,
+            Ok(_) | Err(_) => entry.data.clone(),
+        };
+        let Ok(V2Request { method, path, value }) = V2Request::decode(v2) else { return };
+        if matches!(method.as_str(), "PUT" | "POST") {
+            self.has_v2_keys |= v2_store::is_of_clients(&path);
+            if let (Some(id), Ok(published)) = (v2_store::attributes_of(&path), member(&value)) {
+                self.name(id, published.name);
+            }
+        }
+    }
+
+    fn name(&mut self, id: u64, name: String) {
+        if let Some(member) = self.members.get_mut(&id) {
+            member.name = name;
+        }
+    }
+
+    /// Compares the list with Raft, whose quorums have acknowledged the writes. `voters` are those
+    /// of Raft's snapshot, and `possible` all that it may have counted since.
+    ///
+    /// # Errors
+    /// etcd lists, or may list, a voter that Raft does not count.
+    pub(super) fn reconcile(
+        &mut self,
+        voters: &[u64],
+        possible: &BTreeSet<u64>,
+    ) -> Result<(), Error> {
+        for member in self.members.values_mut() {
+            // The bucket may have missed a promotion before an upgrade; 3.6 corrects that, too.
+            member.is_learner &= !voters.contains(&member.id);
+            let what = match member.is_learner {
+                false if !possible.contains(&member.id) => {
+                    "is listed by etcd as a voter, but is not one in Raft's configuration"
+                }
+                true if self.updated_learners.contains(&member.id) => {
+                    "is a learner with updated peer URLs, which this etcd may list as a voter"
+                }
+                _ => continue,
+            };
+            return Err(Error::Member { member: member.id, what });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,157 @@
+//! The lease timers of one term of leadership, and the checkpoints that they call for.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use super::unapplied::Unapplied;
+use crate::{
+    lease::{ExpiryQueue, Pace, Renewal},
+    node::lease::NOT_YET,
+};
+use base::types::LeaseId;
+
+/// How often all leases are looked through for checkpoints. A leader that dies within this and a
+/// second has told no other member of the time that it counted.
+const CHECKPOINT_TURN: Duration = Duration::from_millis(500);
+
+/// Leases in one checkpoint command.
+const CHECKPOINT_MAX: usize = 1000;
+
+/// Exists while this member leads.
+pub(super) struct Timers {
+    pub(super) queue: ExpiryQueue,
+    /// Term in which this member leads; timers of another term are of no use.
+    pub(super) term: u64,
+    /// When all leases were last looked through for checkpoints.
+    scanned: Instant,
+    /// Leases to be renewed of which other members may believe that less is left.
+    short: BTreeSet<LeaseId>,
+    /// Index of the last checkpoint command that this leader has committed.
+    pub(super) last_checkpoint: u64,
+    pub(super) pace: Pace,
+    /// Extra time that leases get after a time without a leader.
+    pub(super) extension: Duration,
+    /// Extra time that the next leader gives them, at least.
+    pub(super) next_extension: Duration,
+    /// This member was cut off from its quorum, so no lease could be renewed.
+    pub(super) interrupted: bool,
+}
+
+impl Timers {
+    pub(super) fn new(term: u64, extension: Duration, now: Instant) -> Timers {
+        Timers {
+            queue: ExpiryQueue::default(),
+            term,
+            scanned: now,
+            short: BTreeSet::new(),
+            last_checkpoint: 0,
+            pace: Pace::Steady,
+            extension,
+            next_extension: extension,
+            interrupted: false,
+        }
+    }
+
+    /// These timers, if this member leads in their term.
+    pub(super) fn in_force(&mut self, leads_in: Option<u64>, now: Instant) -> Option<&mut Timers> {
+        if leads_in != Some(self.term) {
+            return None;
+        }
+        if std::mem::take(&mut self.interrupted) {
+            self.queue.resume(now, self.extension);
+        }
+        Some(self)
+    }
+
+    /// Gives a lease its full time again. `None` while other members may believe that less is left:
+    /// the lease is then noted, so that they are told.
+    fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Renewal> {
+        let renewal = self.queue.renew(id, now);
+        fail::fail_point!("renewed-untold", |_| Some(renewal));
+        let is_short = matches!(renewal, Renewal::Renewed { .. }) && self.queue.is_short(id);
+        if is_short {
+            self.short.insert(id);
+        }
+        (!is_short).then_some(renewal)
+    }
+
+    /// Renews a lease. Returns its granted seconds, 0 if it is gone, or [`NOT_YET`]. `unapplied` is
+    /// given while applying stalls.
+    pub(super) fn answer(
+        &mut self,
+        id: LeaseId,
+        now: Instant,
+        unapplied: Option<&Unapplied>,
+    ) -> i64 {
+        match self.renew(id, now) {
+            _ if unapplied.is_some_and(|unapplied| unapplied.may_end(id)) => NOT_YET,
+            Some(Renewal::Renewed { ttl_secs }) => ttl_secs,
+            // Its grant may be among the unapplied entries.
+            Some(Renewal::Unknown) if unapplied.is_some() => NOT_YET,
+            // An expired lease stays expired, even if its revocation is not applied yet.
+            Some(Renewal::Expired | Renewal::Unknown) => 0,
+            None => NOT_YET,
+        }
+    }
+
+    /// What other members should be told now: 0 seconds stand for the full time.
+    pub(super) fn news(&mut self, now: Instant, applied: u64) -> Vec<(LeaseId, i64)> {
+        let mut news = Vec::new();
+        while news.len() < CHECKPOINT_MAX
+            && let Some(id) = self.short.pop_first()
+        {
+            news.push((id, 0));
+        }
+        // An earlier checkpoint that is applied late would be taken for this one.
+        if applied < self.last_checkpoint {
+            return news;
+        }
+        let checkpoints = self.checkpoints(now, CHECKPOINT_MAX - news.len());
+        checkpoints.iter().for_each(|(id, _)| self.queue.telling(*id));
+        news.extend(checkpoints);
+        news
+    }
+
+    /// What is worth a checkpoint now. Looks through all leases, so not at every turn.
+    fn checkpoints(&mut self, now: Instant, max: usize) -> Vec<(LeaseId, i64)> {
+        let is_due = now.duration_since(self.scanned) >= CHECKPOINT_TURN;
+        if max == 0 || !is_due && self.pace == Pace::Steady {
+            return Vec::new();
+        }
+        let checkpoints: Vec<_> =
+            self.queue.checkpoints(now, (self.pace, self.next_extension)).take(max).collect();
+        if checkpoints.len() < max {
+            self.scanned = now;
+        }
+        checkpoints
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease::Lease;
+
+    #[test]
+    fn timers_count_only_while_this_member_leads_in_their_term() {
+        let start = Instant::now();
+        let lease =
+            Lease { id: LeaseId::from_wire(1).unwrap(), ttl_secs: 10, remaining_secs: None };
+        let mut timers = Timers::new(3, Duration::from_secs(1), start);
+        timers.queue.grant(lease, start);
+        assert!(timers.in_force(None, start).is_none());
+        assert!(timers.in_force(Some(4), start).is_none());
+
+        let due = |timers: &mut Timers, secs| {
+            let now = start + Duration::from_secs(secs);
+            timers.in_force(Some(3), now).map(|timers| timers.queue.due(now).count())
+        };
+        assert_eq!(due(&mut timers, 9), Some(0));
+        timers.interrupted = true;
+        assert_eq!(due(&mut timers, 30), Some(0), "nobody could renew it");
+        assert_eq!(due(&mut timers, 40), Some(0));
+        assert_eq!(due(&mut timers, 41), Some(1));
+    }
+}

@@ -1,5 +1,0 @@
-//! Asking other members, the leader above all.
-
-pub(crate) mod ask;
-pub(crate) mod programs;
-pub(crate) mod question;

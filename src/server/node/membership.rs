@@ -1,0 +1,340 @@
+//! Changing who belongs to the cluster.
+//!
+//! The membership list is replicated state like any other; Raft's own membership follows it. A
+//! command changes the list, and the leader then brings Raft's voters and learners in line with it,
+//! one step at a time (`reconcile.rs`). So an added voter counts for quorums only once it has
+//! caught up.
+
+pub(crate) mod address_lookup;
+pub(crate) mod join;
+pub(crate) mod peer_address;
+pub(crate) mod publish;
+pub(crate) mod reconcile;
+
+use std::time::{Duration, SystemTime};
+
+use crate::{
+    membership::{self, Members, Role},
+    node::{
+        Ended, Error,
+        peer_rpc::leader_client::Leader,
+        proposal::Proposer,
+        read::{Freshness, Reader},
+    },
+    raft::Raft,
+    settings::Settings,
+    state_machine::{Rejection, Reply},
+};
+use base::{
+    network::PeerUrl,
+    proto::{
+        command::{MemberAdd, command::Operation},
+        etcdserverpb::{Member, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest},
+        peer::MemberPromote,
+    },
+    sync::watch,
+    telemetry::METERS,
+    types::{Identity, MemberId},
+};
+
+/// The membership list and its changes. Clones share everything.
+#[derive(Clone)]
+pub struct Membership {
+    pub(crate) identity: Identity,
+    pub(crate) raft: Raft,
+    pub(crate) leader: Leader,
+    pub(crate) proposer: Proposer,
+    pub(crate) reader: Reader,
+    pub(crate) settings: Settings,
+    pub(crate) timeout: Duration,
+    /// Why this member ends, once another member has told it.
+    pub(crate) ended: watch::Receiver<Option<Ended>>,
+}
+
+/// How long a voter must have been connected to count as healthy, as in etcd.
+const HEALTHY_AFTER: Duration = Duration::from_secs(5);
+
+impl Membership {
+    /// The list, as this member has it or as a quorum has it.
+    ///
+    /// # Errors
+    /// No leader could be asked in time, or the store can't be read.
+    pub async fn list(&self, linearizable: bool) -> Result<Vec<Member>, Error> {
+        let freshness = if linearizable { Freshness::Linearizable } else { Freshness::Any };
+        let members = self.reader.view(freshness).await?.members()?;
+        Ok(members.rows.into_iter().map(|row| row.member).collect())
+    }
+
+    /// The new member, and the list with it. Peer URLs have been checked.
+    ///
+    /// # Errors
+    /// The change was refused, or its outcome is unknown.
+    pub async fn add(
+        &self,
+        peer_urls: Vec<String>,
+        learner: bool,
+    ) -> Result<(Member, Vec<Member>), Error> {
+        let members = self.members().await?;
+        self.may_add(&members, learner)?;
+        refuse_taken(&members, None, &peer_urls)?;
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        // etcd has no token here: the time tells this member from all that were ever added.
+        let id = membership::ids::member_id(&peer_urls, "", now.ok().map(|now| now.as_secs()));
+        let member =
+            Member { id: id.0, peer_ur_ls: peer_urls, is_learner: learner, ..Default::default() };
+        let add = MemberAdd {
+            member: Some(member),
+            max_learners: self.settings.max_learners.cast_unsigned(),
+            strict: self.settings.strict_reconfig_check,
+        };
+        self.change(Operation::MemberAdd(add)).await
+    }
+
+    /// The list without the member.
+    ///
+    /// # Errors
+    /// The change was refused, or its outcome is unknown.
+    pub async fn remove(&self, id: MemberId) -> Result<Vec<Member>, Error> {
+        self.may_remove(id).await?;
+        match id == self.identity.member {
+            true => self.leave().await,
+            false => self.propose_removal(id).await,
+        }
+    }
+
+    /// Removes this member. The leader stops replicating to it at some point, so it may never see
+    /// the removal in its own log. That the others refuse it as removed is proof enough.
+    async fn leave(&self) -> Result<Vec<Member>, Error> {
+        let id = self.identity.member;
+        let mut others = self.list(false).await?;
+        others.retain(|member| member.id != id.0);
+        let mut ended = self.ended.clone();
+        let is_removed = |ended: &Option<Ended>| *ended == Some(Ended::Removed);
+        let refused = async { ended.wait_for(is_removed).await.is_ok() };
+        let removed = tokio::select! {
+            true = refused => return Ok(others),
+            removed = self.propose_removal(id) => removed,
+        };
+        // The refusal also stops this member, and the proposal may fail of that first.
+        removed
+            .or_else(|error| if is_removed(&self.ended.borrow()) { Ok(others) } else { Err(error) })
+    }
+
+    async fn propose_removal(&self, id: MemberId) -> Result<Vec<Member>, Error> {
+        let remove = Operation::MemberRemove(MemberRemoveRequest { id: id.0 });
+        let (_, members) = self.change(remove).await?;
+        self.until_voter(id, false).await?;
+        Ok(members)
+    }
+
+    /// Refuses an id that no member has.
+    ///
+    /// # Errors
+    /// There is no such member, or no leader could be asked in time.
+    pub async fn require(&self, id: MemberId) -> Result<(), Error> {
+        let members = self.members().await?;
+        members.get(id).map(drop).ok_or_else(|| rejected(membership::Rejection::NotFound(id)))
+    }
+
+    /// The list with the member's new peer URLs.
+    ///
+    /// # Errors
+    /// The change was refused, or its outcome is unknown.
+    pub async fn update(&self, id: MemberId, peer_urls: Vec<String>) -> Result<Vec<Member>, Error> {
+        refuse_taken(&self.members().await?, Some(id), &peer_urls)?;
+        self.set_urls(id, peer_urls).await
+    }
+
+    async fn set_urls(&self, id: MemberId, peer_urls: Vec<String>) -> Result<Vec<Member>, Error> {
+        let update = MemberUpdateRequest { id: id.0, peer_ur_ls: peer_urls };
+        self.change(Operation::MemberUpdate(update)).await.map(|(_, members)| members)
+    }
+
+    /// Puts this member's new URLs into the list, if it still has those in `from`. Whether it
+    /// has the new ones now.
+    ///
+    /// Members that have swapped addresses would wait for each other forever. So a URL whose listed
+    /// owner was found elsewhere is written in its [`provisional`] spelling, which frees this
+    /// member's old one; a later call corrects the spelling.
+    ///
+    /// # Errors
+    /// The change was refused, or its outcome is unknown.
+    pub(crate) async fn relocate(&self, from: &[String], to: &[String]) -> Result<bool, Error> {
+        let id = self.identity.member;
+        // This view has every change to the list that was acknowledged before.
+        let members = self.members().await?;
+        if members.get(id).is_none_or(|row| row.member.peer_ur_ls != from) {
+            return Ok(false);
+        }
+        let spelled = |url: &String| match owner(&members, Some(id), url) {
+            None => Ok(url.clone()),
+            Some(owner) if self.raft.found_at(owner).is_some() => Ok(provisional(url)),
+            Some(_) => Err(rejected(membership::Rejection::PeerUrlExists)),
+        };
+        let urls = to.iter().map(spelled).collect::<Result<Vec<String>, Error>>()?;
+        if urls != from {
+            self.set_urls(id, urls).await?;
+        }
+        Ok(true)
+    }
+
+    /// The list with the learner as a voter.
+    ///
+    /// # Errors
+    /// The learner is not in sync, the change was refused, or its outcome is unknown.
+    pub async fn promote(&self, id: MemberId) -> Result<Vec<Member>, Error> {
+        let promoted = self.promote_if_ready(id).await;
+        match &promoted {
+            Ok(_) => {
+                METERS.raft.promotions.inc();
+            }
+            // A refusal's text names a member, and does not belong in a metric's label.
+            Err(Error::Rejected(_)) => METERS.raft.promotion_failed("refused"),
+            Err(error) => METERS.raft.promotion_failed(&error.to_string()),
+        }
+        promoted
+    }
+
+    async fn promote_if_ready(&self, id: MemberId) -> Result<Vec<Member>, Error> {
+        let members = self.members().await?;
+        let row = members.rows.iter().find(|row| row.member.id == id.0);
+        match row {
+            None => return Err(rejected(membership::Rejection::NotFound(id))),
+            Some(row) if !row.member.is_learner => {
+                return Err(rejected(membership::Rejection::NotLearner(id)));
+            }
+            Some(_) if members.role(id) == Role::Read => {
+                return Err(rejected(membership::Rejection::NeverVotes(id)));
+            }
+            Some(_) => (),
+        }
+        if !self.leader.ask(MemberPromote { id: id.0 }, self.timeout()).await?.ready {
+            return Err(Error::LearnerNotReady);
+        }
+        if self.settings.strict_reconfig_check && !members.is_ready_to_promote() {
+            return Err(rejected(membership::Rejection::NotEnoughStarted));
+        }
+        let promote = Operation::MemberPromote(MemberPromoteRequest { id: id.0 });
+        let (_, members) = self.change(promote).await?;
+        self.until_voter(id, true).await?;
+        Ok(members)
+    }
+
+    /// Waits until Raft has followed the list: a caller that is told that a member votes now, or no
+    /// longer does, may count on it, and stop another one.
+    async fn until_voter(&self, id: MemberId, votes: bool) -> Result<(), Error> {
+        let settled = tokio::time::timeout(self.timeout(), self.raft.until_voter(id, votes)).await;
+        settled.map_err(|_| Error::Timeout)?.ok_or(Error::Stopped)
+    }
+
+    /// Hands leadership to another voter. Only the leader can.
+    ///
+    /// # Errors
+    /// This member does not lead, `to` can't, or `to` did not take over in time.
+    pub async fn move_leader(&self, to: MemberId) -> Result<(), Error> {
+        let leader = self.raft.leadership().borrow().leader.ok_or(Error::NoLeader)?;
+        if leader != self.identity.member {
+            return Err(Error::NotLeader);
+        }
+        if to == self.identity.member {
+            return Ok(());
+        }
+        if !self.raft.voters().contains(&to) || self.raft.is_witness(to) {
+            return Err(Error::BadTransferee);
+        }
+        self.raft.transfer_leader(to, self.timeout()).await.map_err(|_| Error::TransferTimeout)
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.raft.with_elections(self.timeout)
+    }
+
+    /// The list as a quorum has it.
+    async fn members(&self) -> Result<Members, Error> {
+        Ok(self.reader.view(Freshness::Linearizable).await?.members()?)
+    }
+
+    async fn change(&self, operation: Operation) -> Result<(Member, Vec<Member>), Error> {
+        match self.proposer.command(operation).await?.0 {
+            Reply::Members { member, members } => Ok((member, members)),
+            _ => Err(Error::Stopped),
+        }
+    }
+
+    /// Refuses to add to a cluster that would be without a quorum if the new member did not come,
+    /// as etcd does. A single member can always grow its cluster.
+    fn may_add(&self, members: &Members, learner: bool) -> Result<(), Error> {
+        if !self.settings.strict_reconfig_check {
+            return Ok(());
+        }
+        if !learner && !members.is_ready_to_add_voter() {
+            return Err(rejected(membership::Rejection::NotEnoughStarted));
+        }
+        let (healthy, voters) = self.healthy_voters(members);
+        let with_another = voters + 1;
+        if voters == 1 || healthy > with_another / 2 { Ok(()) } else { Err(Error::Unhealthy) }
+    }
+
+    /// Refuses to remove a voter that the others need for a quorum, as etcd does.
+    async fn may_remove(&self, id: MemberId) -> Result<(), Error> {
+        if !self.settings.strict_reconfig_check {
+            return Ok(());
+        }
+        let members = self.members().await?;
+        if members.get(id).is_none_or(|row| row.member.is_learner) {
+            return Ok(()); // of an unknown one, applying says so
+        }
+        if !members.is_ready_to_remove(id) {
+            return Err(rejected(membership::Rejection::NotEnoughStarted));
+        }
+        if !self.is_connected_for(id, Duration::ZERO) {
+            return Ok(()); // it is no part of the quorum that works
+        }
+        let (healthy, voters) = self.healthy_voters(&members);
+        let quorum_of_the_others = (voters - 1) / 2 + 1;
+        if healthy > quorum_of_the_others { Ok(()) } else { Err(Error::Unhealthy) }
+    }
+
+    /// How many voters have been connected to this member for a while, and how many there are.
+    fn healthy_voters(&self, members: &Members) -> (usize, usize) {
+        let voters = members.rows.iter().filter(|row| !row.member.is_learner);
+        let ids: Vec<MemberId> = voters.map(|row| MemberId(row.member.id)).collect();
+        let healthy = ids.iter().filter(|id| self.is_connected_for(**id, HEALTHY_AFTER));
+        (healthy.count(), ids.len())
+    }
+
+    fn is_connected_for(&self, id: MemberId, duration: Duration) -> bool {
+        id == self.identity.member || self.raft.connected_for(id, duration)
+    }
+}
+
+/// Refuses URLs at which another member is, however they are spelled. Applying a change only
+/// compares letters: that must stay the same in every release.
+fn refuse_taken(members: &Members, of: Option<MemberId>, urls: &[String]) -> Result<(), Error> {
+    if let Some(id) = of.filter(|id| members.get(*id).is_none()) {
+        return Err(rejected(membership::Rejection::NotFound(id)));
+    }
+    match urls.iter().any(|url| owner(members, of, url).is_some()) {
+        true => Err(rejected(membership::Rejection::PeerUrlExists)),
+        false => Ok(()),
+    }
+}
+
+/// The member other than `except` that the list has at this URL, in any spelling.
+fn owner(members: &Members, except: Option<MemberId>, url: &str) -> Option<MemberId> {
+    let wanted: PeerUrl = url.parse().ok()?;
+    let is_wanted = |url: &String| url.parse().is_ok_and(|url: PeerUrl| url == wanted);
+    let there = members.rows.iter().filter(|row| row.member.peer_ur_ls.iter().any(is_wanted));
+    there.map(|row| MemberId(row.member.id)).find(|id| Some(*id) != except)
+}
+
+/// The same URL with its scheme in capitals. Every release lets it into the list next to the usual
+/// spelling, so a swap needs no new command, which would end the way back to an older release.
+pub(crate) fn provisional(url: &str) -> String {
+    let (scheme, rest) = url.split_at(url.find(':').unwrap_or(0));
+    scheme.to_ascii_uppercase() + rest
+}
+
+fn rejected(rejection: membership::Rejection) -> Error {
+    Error::Rejected(Rejection::Cluster(rejection))
+}

@@ -1,0 +1,174 @@
+//! How a member becomes known: to the cluster by founding it and telling its name, to its own
+//! connections by the membership list.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tracing::{debug, warn};
+
+use crate::{
+    membership::{self, Labels, Members},
+    node::{Ended, Error, Node, Options},
+    raft::{Peers, Raft},
+    state_machine::Rejection,
+};
+use base::{
+    proto::{
+        command::{Bootstrap, MemberPublish, command::Operation},
+        etcdserverpb::Member,
+    },
+    sync::watch,
+    types::MemberId,
+};
+
+/// What a member tells the cluster of itself.
+pub(crate) struct Introduction {
+    /// As flags name them; empty for a member that joined an existing cluster.
+    founders: Vec<Member>,
+    /// This member has never run.
+    is_new: bool,
+    name: String,
+    client_urls: Vec<String>,
+    labels: Labels,
+    incarnation: u64,
+    /// Told when the cluster has no place for this member in its role.
+    ended: watch::Sender<Option<Ended>>,
+}
+
+impl Introduction {
+    pub(crate) fn new(
+        options: &Options,
+        is_new: bool,
+        ended: watch::Sender<Option<Ended>>,
+    ) -> Introduction {
+        Introduction {
+            founders: options.founders.clone(),
+            is_new,
+            name: options.name.clone(),
+            client_urls: options.client_urls.clone(),
+            labels: options.labels.clone(),
+            incarnation: options.incarnation,
+            ended,
+        }
+    }
+}
+
+/// How long to wait before repeating what the cluster did not take.
+const INTRODUCE_RETRY: Duration = Duration::from_millis(100);
+
+/// Founds the cluster if it is new, and makes this member known to it: its name, its client URLs,
+/// its region, zone and role.
+pub(crate) async fn introduce(
+    node: Node,
+    raft: Raft,
+    mut members: watch::Receiver<Arc<Members>>,
+    introduction: Introduction,
+) {
+    let Introduction { founders, is_new, name, client_urls, labels, incarnation, ended } =
+        introduction;
+    if is_new {
+        let ids: Vec<MemberId> = founders.iter().map(|member| MemberId(member.id)).collect();
+        if raft.initialize(&ids).await.is_err() {
+            return;
+        }
+    }
+    let id = node.identity.member;
+    while !raft.is_stopped() {
+        let known = members.borrow_and_update().clone();
+        let row = known.rows.iter().find(|row| row.member.id == id.0);
+        let operation = match row {
+            // Every founder proposes it, and the first one counts. All may have been restarted
+            // since they began, before they were a quorum.
+            None if known.cluster.is_none() && !founders.is_empty() => {
+                Operation::Bootstrap(Bootstrap {
+                    cluster_id: node.identity.cluster.0,
+                    members: founders.clone(),
+                })
+            }
+            Some(row)
+                if row.member.name != name
+                    || row.member.client_ur_ls != client_urls
+                    || row.incarnation != Some(incarnation)
+                    || *known.labels(id) != labels =>
+            {
+                Operation::MemberPublish(MemberPublish {
+                    id: id.0,
+                    name: name.clone(),
+                    client_urls: client_urls.clone(),
+                    incarnation,
+                    labels: Some(labels.clone()),
+                    history: None,
+                })
+            }
+            // Nothing to say, or the list does not have this member yet: its next change will tell.
+            None | Some(_) => {
+                if members.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+        };
+        if let Err(error) = node.proposer.command(operation).await {
+            if let Some(reason) = no_place(&error) {
+                ended.send_replace(Some(Ended::Failed(reason.to_owned())));
+                return;
+            }
+            debug!(%error, "the cluster does not know this member yet");
+            tokio::time::sleep(INTRODUCE_RETRY).await;
+        }
+    }
+}
+
+/// Why the cluster will never take what a member says of itself.
+fn no_place(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::Rejected(Rejection::Cluster(membership::Rejection::Votes(_))) => {
+            Some("--role=read: the cluster has this member as a voter")
+        }
+        Error::Rejected(Rejection::Cluster(membership::Rejection::NobodyHoldsKeys)) => {
+            Some("--role=witness: no other voter of the cluster holds keys")
+        }
+        _ => None,
+    }
+}
+
+/// Keeps the connections' address book in line with the membership list and with Raft's membership,
+/// which follows it.
+pub(crate) async fn address_members(
+    peers: Peers,
+    mut members: watch::Receiver<Arc<Members>>,
+    mut participants: watch::Receiver<BTreeSet<MemberId>>,
+) {
+    loop {
+        {
+            let (members, participants) =
+                (members.borrow_and_update(), participants.borrow_and_update());
+            for row in &members.rows {
+                set_addresses(&peers, &row.member);
+            }
+            for row in &members.removed {
+                match participants.contains(&MemberId(row.member.id)) {
+                    true => set_addresses(&peers, &row.member),
+                    false => peers.remove(MemberId(row.member.id)),
+                }
+            }
+        }
+        let changed = tokio::select! {
+            changed = members.changed() => changed,
+            changed = participants.changed() => changed,
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+pub(crate) fn set_addresses(peers: &Peers, member: &Member) {
+    let mut addresses = Vec::new();
+    for url in &member.peer_ur_ls {
+        match url.parse() {
+            Ok(address) => addresses.push(address),
+            Err(error) => warn!(member = %MemberId(member.id), %error, "cannot dial a peer URL"),
+        }
+    }
+    peers.set_addresses(MemberId(member.id), addresses);
+}

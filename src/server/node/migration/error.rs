@@ -1,0 +1,119 @@
+//! Why the work of a connection does not go on, or an order about it is refused, in one sentence.
+
+use std::{io, time::Duration};
+
+use crate::{
+    etcd_format, migration, mvcc, node::Error, source_client, state_machine::Rejection, storage,
+};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Trouble {
+    #[error("{0}")]
+    Source(#[from] source_client::Error),
+    #[error("{0}")]
+    Here(Error),
+    #[error("{0}")]
+    Connection(#[from] migration::Rejection),
+    #[error("{0}")]
+    Panicked(#[from] base::panics::Panicked),
+    #[error("this Orrery has an alarm, and takes no more data; see etcdctl alarm list")]
+    Alarm,
+    #[error("cannot receive a snapshot: {0}")]
+    Disk(#[from] io::Error),
+    #[error("cannot read the source's snapshot: {0}")]
+    Snapshot(#[from] etcd_format::Error),
+    #[error("the source has sent a snapshot that is older than the copy")]
+    OldSnapshot,
+    /// The watch can't tell what is missing, so a snapshot must.
+    #[error("the source has compacted revisions that are missing here")]
+    Gap,
+    /// The two have different histories.
+    #[error("{0}")]
+    Apart(String),
+    #[error("the two sides could not be compared; try again")]
+    Uncompared,
+    #[error("{0} has not caught up within {1:?}{2}")]
+    Behind(&'static str, Duration, String),
+    #[error("this cluster has the source's id and has not reached its term {0} yet; try again")]
+    Term(u64),
+    #[error("users or roles are being changed; try again")]
+    UsersChange,
+    #[error(
+        "users or roles have changed since the cutover, and etcd 3.4 cannot be told passwords by their hashes"
+    )]
+    UsersUntold,
+    #[error("{0}")]
+    Hindered(String),
+    #[error("{0}; if those clients have been moved, try again after --quiet-for")]
+    Strangers(String),
+    #[error("--quiet-for cannot be verified: {0}")]
+    Unobserved(String),
+    #[error("{0}; a rollback would overwrite that, and needs --force")]
+    Overwrites(String),
+    #[error(
+        "member {0} of this cluster does not answer, so it is not known what was written through it"
+    )]
+    Silent(String),
+    #[error("the switch was given up after {0:?}, and writes go where they went before")]
+    Slow(Duration),
+    #[error("{0:?} is no name: use up to 63 letters, digits, dots, hyphens and underscores")]
+    BadName(String),
+    #[error("{0:?} is no prefix to move: {1}")]
+    BadPrefix(String, &'static str),
+    #[error(
+        "the source would need {0} writes to reach this cluster's revision; restore it from a snapshot of its own with --bump-revision {0} --mark-compacted first"
+    )]
+    FarAhead(i64),
+    #[error(
+        "clients write other keys of {0} through this cluster, and would find them gone; point them at the source, or use --force"
+    )]
+    Forwards(String),
+    #[error("no cluster is connected as {0}")]
+    Unknown(String),
+    #[error(
+        "{0} is the name of another cluster; delete that connection, or replace it with --force"
+    )]
+    NameTaken(String),
+    #[error("these endpoints are this cluster's own")]
+    Itself,
+    #[error("{0} is only watched over; connect it with --standby first")]
+    NoStandby(String),
+    #[error("another order about this connection is under way")]
+    Busy,
+    #[error("all members of this Orrery must be running, and of a release that connects clusters")]
+    OldMembers,
+    #[error(
+        "clients write to {0} through this standby; cut over, point them back at the source, or use --force"
+    )]
+    InUse(String),
+    #[error(
+        "the standby may lack the source's last writes ({0}); with --force it goes on alone, at a raised revision"
+    )]
+    Unconfirmed(String),
+}
+
+impl From<Error> for Trouble {
+    fn from(error: Error) -> Trouble {
+        match error {
+            Error::Rejected(Rejection::NoSpace | Rejection::Corrupt) => Trouble::Alarm,
+            Error::Rejected(Rejection::Connection(differs @ migration::Rejection::Differs(_))) => {
+                Trouble::Apart(differs.to_string())
+            }
+            Error::Rejected(Rejection::Connection(rejection)) => Trouble::Connection(rejection),
+            Error::UnknownToSome => Trouble::OldMembers,
+            error => Trouble::Here(error),
+        }
+    }
+}
+
+impl From<storage::Error> for Trouble {
+    fn from(error: storage::Error) -> Trouble {
+        Trouble::Here(error.into())
+    }
+}
+
+impl From<mvcc::Error> for Trouble {
+    fn from(error: mvcc::Error) -> Trouble {
+        Trouble::Here(error.into())
+    }
+}

@@ -1,0 +1,140 @@
+//! Writes that clients have made at the source after a cutover.
+//!
+//! etcd can't refuse them and still take this cluster's. So they are named, and nothing that would
+//! undo them happens unless it is asked for.
+
+use std::collections::{BTreeSet, HashSet};
+
+use bytes::Bytes;
+
+use crate::{
+    mvcc,
+    node::{
+        Freshness,
+        migration::{
+            error::Trouble,
+            sync::{Duty, compare::Verdict},
+        },
+    },
+    source_client::{self, Link},
+    storage::off_thread,
+};
+use base::{
+    proto::{etcdserverpb::WatchCreateRequest, mvccpb::KeyValue},
+    types::Revision,
+};
+
+/// Keys that a sentence names.
+pub(crate) const NAMED_MAX: usize = 20;
+
+impl Duty {
+    /// What would be lost if a source that is out of step were replaced, as a clause; `None` if
+    /// that is proved to be nothing. It is kept for the report.
+    pub(crate) async fn examine(&self) -> Option<String> {
+        let found = Box::pin(self.find_losses()).await;
+        let known = self.progress.borrow().foreign.clone();
+        let loss = found.unwrap_or_else(|why| {
+            known.or(Some(format!("it could not be checked for writes of clients ({why})")))
+        });
+        self.progress.send_modify(|it| (it.foreign, it.is_examined) = (loss.clone(), true));
+        loss
+    }
+
+    async fn find_losses(&self) -> Result<Option<String>, Trouble> {
+        fail::fail_point!("foreign-writes-ignored", |_| Ok(None));
+        let id = self.parts.connections.borrow().standby.cluster_id;
+        let link = self.source.link_preferring(id).await?;
+        let there = link.head().await?;
+        if there.cluster_id != id {
+            return Ok(Some(format!("it is another cluster, {:x}", there.cluster_id)));
+        }
+        let (common, is_proved) = self.common_revision(&link, there.revision).await?;
+        let keys = self.foreign_keys(&link, common, there.revision).await?;
+        Ok(if !keys.is_empty() {
+            Some(format!("it has writes that this cluster has no record of, to {}", named(&keys)))
+        } else if !is_proved {
+            Some("its history does not show that no client has written there".to_owned())
+        } else {
+            self.progress.borrow().foreign_users.clone()
+        })
+    }
+
+    /// A revision from which the source's changes can be read, and whether both sides are known to
+    /// have had the same keys at it.
+    async fn common_revision(&self, link: &Link, there: i64) -> Result<(i64, bool), Trouble> {
+        let replayed =
+            self.notes().replayed.max(self.progress.borrow().common).max(self.begun.moved_at);
+        let common = replayed.min(there).max(link.floor_above(1).await?.unwrap_or(0));
+        let is_proved = there == 1
+            || common <= self.head()
+                && match self.compare_keys(link, common).await {
+                    Ok(Verdict::Same) => true,
+                    Ok(Verdict::Unknown) => {
+                        common == replayed && self.has_new_log(link).await? == Some(false)
+                    }
+                    Err(Trouble::Apart(_)) => false,
+                    Err(trouble) => return Err(trouble),
+                };
+        Ok((common, is_proved))
+    }
+
+    /// The keys changed after `common` that neither the replay nor the end of a lease accounts for.
+    async fn foreign_keys(
+        &self,
+        link: &Link,
+        common: i64,
+        last: i64,
+    ) -> Result<BTreeSet<Bytes>, Trouble> {
+        let leases: HashSet<i64> = link.leases().await?.into_iter().chain([0]).collect();
+        let watch = WatchCreateRequest { prev_kv: true, ..source_client::everything(common + 1) };
+        let (mut events, mut found, mut is_done) =
+            (link.watch(watch).await?, BTreeSet::new(), common >= last);
+        while !is_done && found.len() <= NAMED_MAX {
+            let (response, mut changes) = (events.expect_next().await?, Vec::new());
+            if response.compact_revision != 0 {
+                return Err(Trouble::Uncompared);
+            }
+            for event in &response.events {
+                let (kv, lease) = (
+                    event.kv.clone().unwrap_or_default(),
+                    event.prev_kv.as_ref().map_or(0, |it| it.lease),
+                );
+                is_done = kv.mod_revision >= last && !response.fragment;
+                changes.extend((kv.version != 0 || leases.contains(&lease)).then_some(kv));
+            }
+            found.extend(self.not_from_here(changes, common).await?);
+        }
+        Ok(found)
+    }
+
+    /// The keys of those changes at the source that this cluster has not made after a revision.
+    pub(crate) async fn not_from_here(
+        &self,
+        changes: Vec<KeyValue>,
+        after: i64,
+    ) -> Result<Vec<Bytes>, Trouble> {
+        let (view, _) = self.now(Freshness::Any).await?;
+        let foreign = move |kv: KeyValue| {
+            let is_ours = has_version(view.keys(), &kv, after);
+            is_ours.map(|is_ours| (!is_ours).then(|| Bytes::copy_from_slice(&kv.key))).transpose()
+        };
+        Ok(off_thread(move || changes.into_iter().filter_map(foreign).collect::<Result<_, _>>())
+            .await?)
+    }
+}
+
+/// Whether a key has had the same content here. A write that is repeated at the source never gets a
+/// lower revision there.
+fn has_version(view: &mvcc::View, theirs: &KeyValue, after: i64) -> Result<bool, mvcc::Error> {
+    let before = Revision::from_wire(theirs.mod_revision.min(view.revision().get()) + 1);
+    let content = |kv: &KeyValue| (kv.version == 0, kv.lease, kv.value.clone());
+    let versions = view.versions(&theirs.key, before)?;
+    Ok(versions.iter().any(|ours| ours.mod_revision > after && content(ours) == content(theirs)))
+}
+
+/// The first of some keys, for a sentence.
+pub(crate) fn named<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> String {
+    let mut names = keys.into_iter().map(|key| key.escape_ascii().to_string());
+    let first = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    if names.next().is_some() { first + " and others" } else { first }
+}

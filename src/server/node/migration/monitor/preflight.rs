@@ -1,0 +1,126 @@
+//! What stands in the way of moving a connected cluster here, each in one sentence.
+
+use indicatif::HumanBytes;
+
+use crate::{migration::Rejection, node::migration::sync::follow::COPIES_MAX};
+use base::{proto::connect::ClusterReport, types::Version};
+
+/// The releases of etcd whose files and calls are known.
+const OLDEST: &str = "3.4";
+const NEWEST: &str = "3.7";
+
+/// What counts of this cluster.
+#[derive(Default)]
+pub(crate) struct Here {
+    /// Why it can't become the cluster's standby; `None` if it can, or is.
+    pub(crate) taken: Option<Rejection>,
+    /// Bytes that are free on the leader's disk, and that its quota allows, if they still matter.
+    pub(crate) free_bytes: Option<u64>,
+    pub(crate) quota_bytes: Option<u64>,
+    /// Snapshots that were copied without catching up.
+    pub(crate) copies: u32,
+}
+
+pub(crate) fn find(report: &ClusterReport, here: &Here) -> Vec<String> {
+    let ClusterReport { name, alarms, members, .. } = report;
+    let mut found = Vec::new();
+    if !alarms.is_empty() {
+        let alarms = alarms.join(" and ");
+        found.push(format!("{name} has an open alarm, {alarms}; remove its cause and disarm it"));
+    }
+    let versions = members.iter().map(|member| &member.version).chain([&report.version]);
+    let known = Version::parse(OLDEST)..=Version::parse(NEWEST);
+    let mut versions = versions.filter(|version| !version.is_empty());
+    if let Some(version) = versions.find(|version| !known.contains(&Version::parse(version))) {
+        found.push(format!(
+            "{name} runs etcd {version}, and this release moves only {OLDEST} to {NEWEST}"
+        ));
+    }
+    if report.lacks_root {
+        found.push(format!(
+            "authentication is enabled at {name}, and a move needs a user with the role root"
+        ));
+    }
+    if here.copies >= COPIES_MAX {
+        found.push(format!(
+            "{name} compacts faster than it can be copied; let it keep its history for longer"
+        ));
+    }
+    found.extend(here.taken.as_ref().map(ToString::to_string));
+    let (file, data) = (report.db_size.unsigned_abs(), report.db_size_in_use.unsigned_abs());
+    if let Some(quota) = here.quota_bytes.filter(|quota| *quota < data) {
+        let (data, quota) = (HumanBytes(data), HumanBytes(quota));
+        found.push(format!("{name} holds {data}, and --quota-backend-bytes here allows {quota}"));
+    }
+    // The snapshot, its parts in the log, and the store.
+    let needed = file.saturating_add(data.saturating_mul(2));
+    if let Some(free) = here.free_bytes.filter(|free| *free < needed) {
+        let (needed, free) = (HumanBytes(needed), HumanBytes(free));
+        found.push(format!("copying {name} needs {needed} of disk, and the leader has {free}"));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report() -> ClusterReport {
+        let (name, version) = ("old".to_owned(), "3.7.3".to_owned());
+        ClusterReport {
+            name,
+            version,
+            db_size: 3 << 20,
+            db_size_in_use: 2 << 20,
+            ..Default::default()
+        }
+    }
+
+    #[track_caller]
+    fn check(report: &ClusterReport, here: &Here, expected: &[&str]) {
+        assert_eq!(find(report, here), expected);
+    }
+
+    #[test]
+    fn each_hindrance_is_one_sentence() {
+        let (here, version) =
+            (Here::default(), |it: &str| ClusterReport { version: it.into(), ..report() });
+        check(&version("3.4.23"), &here, &[]);
+        check(
+            &version("3.8.0-alpha.0"),
+            &here,
+            &["old runs etcd 3.8.0-alpha.0, and this release moves only 3.4 to 3.7"],
+        );
+        check(
+            &version("3.3.27"),
+            &here,
+            &["old runs etcd 3.3.27, and this release moves only 3.4 to 3.7"],
+        );
+        let alarmed = ClusterReport { alarms: vec!["NOSPACE".into()], ..report() };
+        check(&alarmed, &here, &["old has an open alarm, NOSPACE; remove its cause and disarm it"]);
+        let user = ClusterReport { lacks_root: true, ..report() };
+        check(
+            &user,
+            &here,
+            &["authentication is enabled at old, and a move needs a user with the role root"],
+        );
+        let hasty = "old compacts faster than it can be copied; let it keep its history for longer";
+        check(&report(), &Here { copies: 3, ..Here::default() }, &[hasty]);
+        let room = |free, quota| Here {
+            free_bytes: Some(free),
+            quota_bytes: Some(quota),
+            ..Here::default()
+        };
+        check(&report(), &room(7 << 20, 2 << 20), &[]);
+        check(
+            &report(),
+            &room(6 << 20, 2 << 20),
+            &["copying old needs 7.00 MiB of disk, and the leader has 6.00 MiB"],
+        );
+        check(
+            &report(),
+            &room(7 << 20, 1 << 20),
+            &["old holds 2.00 MiB, and --quota-backend-bytes here allows 1.00 MiB"],
+        );
+    }
+}

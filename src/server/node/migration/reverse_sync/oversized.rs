@@ -1,0 +1,101 @@
+//! Revisions that exceed the source's limits together with their comparisons.
+//!
+//! They are sent as the client's own request may have been: without comparisons. If such a request
+//! is delayed beyond a change of the leader, it makes a revision twice.
+
+use bytes::Bytes;
+
+use super::{of_its_own, txns};
+use crate::{
+    mvcc,
+    node::{
+        Freshness,
+        migration::{error::Trouble, sync::Duty},
+    },
+    source_client::{self, Link},
+    state_machine::View,
+    storage::off_thread,
+};
+use base::{
+    proto::{
+        etcdserverpb::{
+            LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader, TxnRequest,
+            request_op::Request,
+        },
+        mvccpb::KeyValue,
+    },
+    types::{KeyRange, Revision},
+};
+
+/// The smallest ways to make a revision.
+struct Requests {
+    operations: Vec<Request>,
+    /// If it only deletes keys, and the first had a lease: that lease, and the keys.
+    revoked: Option<(i64, Vec<Bytes>)>,
+}
+
+impl Duty {
+    /// Makes the source's next revision.
+    pub(super) async fn repeat_oversized(&self, link: &Link, revision: i64) -> Result<(), Trouble> {
+        let (view, _) = self.now(Freshness::Linearizable).await?;
+        let requests = off_thread(move || Requests::of(&view, revision)).await?;
+        if link.head().await?.revision != revision - 1 {
+            return Err(Trouble::Uncompared);
+        }
+        match requests.send(link).await {
+            Ok(header) if header.unwrap_or_default().revision == revision => Ok(()),
+            Ok(_) => Err(of_its_own(revision)),
+            Err(error) if error.exceeds_limits() => {
+                Err(Trouble::Apart(format!("it refuses revision {revision}: {error}")))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl Requests {
+    fn of(view: &View, revision: i64) -> Result<Requests, mvcc::Error> {
+        let at = Revision::from_wire(revision).expect("it follows a revision");
+        let (changes, _) = view.keys().history(&[KeyRange::From(Bytes::new())], at, 1)?;
+        let events = changes.into_iter().take(1).flat_map(|change| change.events);
+        let kvs: Vec<KeyValue> = events.filter_map(|event| event.kv).collect();
+        let mut operations = txns::operations(view, at, &kvs, true)?;
+        for operation in &mut operations {
+            if let Request::RequestPut(put) = operation
+                && view.keys().before(&put.key, at)?.is_some_and(|kv| kv.value == put.value)
+            {
+                (put.value, put.ignore_value) = (Bytes::new(), true);
+            }
+        }
+        let first = kvs.first().filter(|_| kvs.iter().all(|kv| kv.version == 0));
+        let deleted = first.map(|kv| view.keys().before(&kv.key, at)).transpose()?.flatten();
+        let lease = deleted.map(|kv| kv.lease).filter(|lease| *lease != 0);
+        Ok(Requests {
+            operations,
+            revoked: lease.map(|id| (id, kvs.into_iter().map(|kv| kv.key).collect())),
+        })
+    }
+
+    async fn send(self, link: &Link) -> Result<Option<ResponseHeader>, source_client::Error> {
+        if let Some((id, keys)) = self.revoked {
+            let mut attached = link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
+            // As a revocation deletes them.
+            attached.sort();
+            if attached == keys {
+                return Ok(link.call(LeaseRevokeRequest { id }).await?.header);
+            }
+        }
+        Ok(match &self.operations[..] {
+            [Request::RequestPut(put)] => link.call(put.clone()).await?.header,
+            [Request::RequestDeleteRange(delete)] => link.call(delete.clone()).await?.header,
+            _ => {
+                link.call(TxnRequest {
+                    success: txns::nested(self.operations),
+                    ..Default::default()
+                })
+                .await?
+                .header
+            }
+        })
+    }
+}

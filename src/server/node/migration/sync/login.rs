@@ -1,0 +1,111 @@
+//! Keeping access to the source when the users that it is given would end the connection's login:
+//! its password is changed, it loses the role root, or authentication is enabled and it has none.
+//!
+//! The leader then replaces the login by a user of its own, which exists only at the source. The
+//! new password is replicated before the source hears of it, so any later leader can log in.
+
+use bytes::Bytes;
+use tracing::info;
+
+use super::Duty;
+use crate::{
+    auth::ROOT,
+    node::{Freshness, migration::error::Trouble},
+    source_client::{Link, OWN_USER},
+    storage::off_thread,
+};
+use base::proto::{
+    authpb::User,
+    command::command::Operation,
+    connect::{ConnectionSet, Source},
+    etcdserverpb::{AuthUserDeleteRequest, AuthUserGetRequest, AuthUserListRequest},
+};
+
+/// The least that bcrypt allows: 128 random bits need no stretching.
+const BCRYPT_COST: u32 = 4;
+
+impl Duty {
+    /// Replaces the login if this cluster's users would end it. `is_enabled` is the source's state.
+    ///
+    /// # Errors
+    /// [`Trouble::UsersChange`] once it has; another duty goes on with the new login.
+    pub(crate) async fn secure_login(
+        &self,
+        link: &Link,
+        is_enabled: bool,
+        users: &[User],
+    ) -> Result<(), Trouble> {
+        if self.given.user == OWN_USER || self.keeps_login(link, is_enabled, users).await? {
+            return Ok(());
+        }
+        self.now(Freshness::Linearizable).await?;
+        let current = self.parts.connections.borrow().named(&self.begun.name).cloned();
+        if let Some(mut connection) = current.filter(|it| it.source.as_ref() == Some(&*self.given))
+        {
+            connection.source = Some(Source {
+                user: OWN_USER.to_owned(),
+                password: format!("{:032x}", rand::random::<u128>()),
+                fallback_user: self.given.user.clone(),
+                fallback_password: self.given.password.clone(),
+                ..(*self.given).clone()
+            });
+            info!(name = connection.name, user = OWN_USER, "adding a user at a connected cluster");
+            let set = ConnectionSet { connection: Some(connection), ..Default::default() };
+            self.parts.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
+        }
+        Err(Trouble::UsersChange)
+    }
+
+    async fn keeps_login(
+        &self,
+        link: &Link,
+        is_enabled: bool,
+        users: &[User],
+    ) -> Result<bool, Trouble> {
+        let has_root = |roles: &[String]| roles.iter().any(|role| role == ROOT);
+        let admin = |name: &str| users.iter().find(|it| it.name == name && has_root(&it.roles));
+        if !self.given.user.is_empty() {
+            let hash = admin(&self.given.user)
+                .map(|it| String::from_utf8_lossy(&it.password).into_owned());
+            let password = self.given.password.clone();
+            return Ok(off_thread(move || {
+                hash.is_some_and(|it| bcrypt::verify(password, &it).unwrap_or(false))
+            })
+            .await);
+        }
+        // Its certificate names one of the source's administrators.
+        for name in link.call(AuthUserListRequest {}).await?.users {
+            let is_demoted = name != OWN_USER && admin(&name).is_none();
+            if is_demoted && has_root(&link.call(AuthUserGetRequest { name }).await?.roles) {
+                return Ok(false);
+            }
+        }
+        Ok(is_enabled)
+    }
+
+    /// The user that the source needs besides this cluster's.
+    pub(crate) fn own_user(&self) -> Option<User> {
+        let password = (self.given.user == OWN_USER).then_some(&self.given.password)?;
+        let hash = bcrypt::hash_with_result(password, BCRYPT_COST).ok()?;
+        Some(User {
+            name: Bytes::from_static(OWN_USER.as_bytes()),
+            password: hash.format_for_version(bcrypt::Version::TwoA).into(),
+            roles: vec![ROOT.to_owned()],
+            options: None,
+        })
+    }
+
+    /// For a connection that has been deleted. Returns a warning if the user stays.
+    pub(crate) async fn remove_own_user(&self) -> Option<String> {
+        let link = self.source.current().filter(Link::is_verified);
+        let remove = async {
+            let link = link?;
+            if link.call(AuthUserListRequest {}).await.ok()?.users.iter().any(|it| it == OWN_USER) {
+                link.call(AuthUserDeleteRequest { name: OWN_USER.to_owned() }).await.ok()?;
+            }
+            Some(())
+        };
+        let stays = remove.await.is_none() && self.given.user == OWN_USER;
+        stays.then(|| format!("{} still has the user {OWN_USER}; delete it there", self.begun.name))
+    }
+}

@@ -1,0 +1,106 @@
+//! Divides the price of a request among the tenants whose keys it has touched.
+//!
+//! Each tenant pays the list price of its part, or the price of the work on its keys if that is
+//! more. For example, `get /shop --prefix --limit 1 --sort-by VALUE` reads 50,000 values of the
+//! tenant `/shop/` and returns one. The list price is 2.74; `/shop/` pays some 14,000 for the work.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::tenants::Payers;
+use crate::storage::metering::Work;
+use base::rate_limit::cost::{self, Item, REPLACE, Units};
+
+/// Hundredths of a unit for each kind of [`Work`], by its CPU time beside that of a get.
+const SCAN: u64 = 200;
+const ROW: u64 = 5;
+const SEEK: u64 = 20;
+const KIB_READ: u64 = 10;
+const KIB_WRITTEN: u64 = 200;
+
+/// One tenant's part of a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Line {
+    pub(super) price: Units,
+    pub(super) keys_deleted: u64,
+}
+
+/// The parts by tenant. `work` is by a key of the segment where it was done.
+pub(super) fn divide(
+    payers: &Payers,
+    items: &[Item],
+    work: &[(Bytes, Work)],
+) -> BTreeMap<usize, Line> {
+    let mut done: BTreeMap<usize, Work> = BTreeMap::new();
+    work.iter().for_each(|(key, work)| *done.entry(payers.of_key(key)).or_default() += *work);
+    let mut lines: BTreeMap<usize, Line> = BTreeMap::new();
+    for item in items {
+        let tenants = payers.of(item.keys.as_ref());
+        // Equal parts if nothing was measured, as for a request that a source has answered.
+        let weights = tenants.iter().map(|at| done.get(at).map_or(0, weight) * 1000 + 1);
+        let total: u128 = weights.clone().sum();
+        for (at, weight) in tenants.iter().zip(weights) {
+            let part = |whole: u64| ((u128::from(whole) * weight + total / 2) / total) as u64;
+            let line = lines.entry(*at).or_default();
+            line.price += Units(part(item.units.0));
+            line.keys_deleted += part(item.deleted);
+        }
+    }
+    for (at, work) in done {
+        let line = lines.entry(at).or_default();
+        line.price = line.price.max(of_work(&work));
+        line.keys_deleted = line.keys_deleted.max(work.keys_deleted);
+    }
+    lines
+}
+
+/// The price of work. That of a deletion includes finding the key.
+pub(super) fn of_work(work: &Work) -> Units {
+    let bytes = (KIB_READ * work.bytes_read + KIB_WRITTEN * work.bytes_written) / 1024;
+    let reading = SCAN * work.scans + ROW * work.rows + SEEK * work.seeks;
+    Units((reading + bytes).max(REPLACE * work.keys_deleted))
+}
+
+/// A tenant's weight in the list price of a range that it shares with others.
+fn weight(work: &Work) -> u128 {
+    let listed = cost::listed(true, work.rows as usize, work.bytes_read as usize);
+    u128::from(listed.0 + REPLACE * work.keys_deleted)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::node::rate_limit::tenants::Tenants;
+
+    /// The prices for `a/`, `b/` and all other keys.
+    fn prices(items: &[(&'static str, &'static str, u64)], rows: [u64; 2]) -> [u64; 3] {
+        let budgets = r#"{"containers": [{"name": "a", "prefixes": ["a/"], "throughput": 400},
+            {"name": "b", "prefixes": ["b/"], "throughput": 400}]}"#;
+        let tenants = Arc::new(Tenants::new(serde_json::from_str(budgets).unwrap(), "", &[]));
+        let item = |&(key, end, units): &(&'static str, &'static str, u64)| {
+            Item::new(&key.into(), &end.into(), Units(units))
+        };
+        let [a, b] = rows.map(|rows| Work { rows, ..Work::default() });
+        let items: Vec<Item> = items.iter().map(item).collect();
+        let lines =
+            divide(&tenants.payers("", None), &items, &[("a/".into(), a), ("b/".into(), b)]);
+        [0, 1, 2].map(|at| lines.get(&at).map_or(0, |line| line.price.0))
+    }
+
+    #[test]
+    fn each_tenant_pays_for_its_own_keys() {
+        assert_eq!(
+            prices(&[("x", "", 1), ("b/1", "", 20), ("a/1", "", 300)], [0, 0]),
+            [300, 20, 1]
+        );
+        assert_eq!(prices(&[("a", "z", 4000)], [30, 10]), [3000, 1000, 0]);
+    }
+
+    #[test]
+    fn a_scan_that_returns_little_costs_its_work() {
+        assert_eq!(prices(&[("a", "z", 200)], [0, 50_000]), [0, 250_000, 0]);
+    }
+}

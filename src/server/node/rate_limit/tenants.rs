@@ -1,0 +1,165 @@
+//! Whose a request is.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
+
+use super::tenant::Tenant;
+use crate::{state_machine::rate_limit::segments, storage::metering::Segments};
+use base::{
+    proto::throughput::{Budgets, Container},
+    rate_limit::{DEFAULT_CONTAINER, SYSTEM_DATABASE},
+    types::KeyRange,
+};
+
+const ADMINS: &str = "admins";
+const HEARTBEATS: &str = "heartbeats";
+
+/// The tenants of one version of the budgets.
+pub(super) struct Tenants {
+    pub(super) budgets: Budgets,
+    /// The containers of the budgets, then the default one if they lack it, admins and heartbeats.
+    pub(super) list: Vec<(Container, Arc<Tenant>)>,
+    /// Positions in the list.
+    users: HashMap<String, usize>,
+    certificates: HashMap<String, usize>,
+    /// By segment: of the prefixes that cover it the longest with a budget, or else the longest.
+    owners: Vec<Option<usize>>,
+    pub(super) segments: Arc<Segments>,
+    default: usize,
+}
+
+/// The tenants as they apply to one caller. A tenant is given by its position in the list.
+#[derive(Clone)]
+pub(super) struct Payers {
+    pub(super) tenants: Arc<Tenants>,
+    /// That of the user or of the certificate.
+    caller: Option<usize>,
+}
+
+impl Tenants {
+    /// Tenants that there were before keep what they have used and owe.
+    pub(super) fn new(
+        budgets: Budgets,
+        region: &str,
+        before: &[(Container, Arc<Tenant>)],
+    ) -> Tenants {
+        let named = |database: &str, name: &str, max_throughput| Container {
+            database: database.to_owned(),
+            name: name.to_owned(),
+            max_throughput,
+            ..Container::default()
+        };
+        let mut containers = budgets.containers.clone();
+        let default = containers.iter().position(Container::is_default).unwrap_or_else(|| {
+            containers.push(named("", DEFAULT_CONTAINER, 0));
+            containers.len() - 1
+        });
+        containers.push(named(SYSTEM_DATABASE, ADMINS, 0));
+        containers.push(named(SYSTEM_DATABASE, HEARTBEATS, budgets.heartbeats()));
+        let positions = |of: fn(&Container) -> &Vec<String>| -> Vec<(String, usize)> {
+            let each = containers.iter().enumerate();
+            each.flat_map(|(at, it)| of(it).iter().map(move |name| (name.clone(), at))).collect()
+        };
+        let admins =
+            budgets.admins().into_iter().map(|name| (name.to_owned(), containers.len() - 2));
+        // Later ones win: root is no admin once it has a container.
+        let users = admins.clone().chain(positions(|it| &it.users)).collect();
+        let certificates = admins.chain(positions(|it| &it.certificates)).collect();
+        let mut prefixes = positions(|it| &it.prefixes);
+        prefixes.sort_by_key(|(prefix, at)| (containers[*at].has_budget(), prefix.len()));
+        let owner = |start: &bytes::Bytes| {
+            prefixes.iter().rfind(|(prefix, _)| start.starts_with(prefix.as_bytes())).map(|it| it.1)
+        };
+        let segments = segments(&budgets);
+        let owners = segments.starts().iter().map(owner).collect();
+        let mut before: BTreeMap<_, _> = before.iter().map(|(_, it)| (&it.name, it)).collect();
+        let with_tenant = |container: Container| {
+            let name = container.full_name();
+            let tenant = before.remove(&name).cloned().unwrap_or_else(|| Tenant::new(name, region));
+            tenant.allowances.configure(&budgets, &container);
+            (container, tenant)
+        };
+        let list = containers.into_iter().map(with_tenant).collect();
+        for gone in before.into_values() {
+            gone.bucket.set_rate(None);
+            gone.meters.forget();
+        }
+        Tenants { budgets, list, users, certificates, owners, segments, default }
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Tenant>> {
+        self.list.iter().map(|(_, tenant)| tenant)
+    }
+
+    pub(super) fn heartbeats(&self) -> &Tenant {
+        &self.list[self.list.len() - 1].1
+    }
+
+    pub(super) fn payers(self: Arc<Self>, user: &str, certificate: Option<&str>) -> Payers {
+        let by_certificate = certificate.and_then(|name| self.certificates.get(name));
+        let caller = self.choose([self.users.get(user).copied(), by_certificate.copied()]);
+        Payers { tenants: self, caller }
+    }
+
+    /// The first that has a budget, or else the first. Admins have a budget without a bound.
+    fn choose(&self, candidates: [Option<usize>; 2]) -> Option<usize> {
+        let has_budget = |at: &usize| *at == self.list.len() - 2 || self.list[*at].0.has_budget();
+        let mut all = candidates.into_iter().flatten();
+        all.clone().find(has_budget).or_else(|| all.next())
+    }
+}
+
+impl Payers {
+    pub(super) fn tenant(&self, at: usize) -> &Tenant {
+        &self.tenants.list[at].1
+    }
+
+    /// Who pays for a key.
+    pub(super) fn of_key(&self, key: &[u8]) -> usize {
+        self.of_segment(self.tenants.segments.of(key))
+    }
+
+    /// All who may pay for a range, each once and in the order of the list; never none.
+    pub(super) fn of(&self, keys: Option<&KeyRange>) -> Vec<usize> {
+        // No prefix is empty, so nobody owns the first segment.
+        let segments = keys.map_or(0..1, |keys| self.tenants.segments.overlapping(keys));
+        let mut all: Vec<usize> = segments.map(|segment| self.of_segment(segment)).collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    fn of_segment(&self, segment: usize) -> usize {
+        let tenants = &self.tenants;
+        tenants.choose([self.caller, tenants.owners[segment]]).unwrap_or(tenants.default)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_with_a_budget_counts_and_admins_come_before_prefixes() {
+        let budgets = r#"{"containers": [
+            {"name": "user", "users": ["u"], "throughput": 400},
+            {"name": "counted", "users": ["c"]},
+            {"name": "certificate", "certificates": ["api"], "throughput": 400},
+            {"name": "short", "prefixes": ["/a"], "throughput": 400},
+            {"name": "long", "prefixes": ["/a/b"], "throughput": 400}]}"#;
+        let tenants = Arc::new(Tenants::new(serde_json::from_str(budgets).unwrap(), "", &[]));
+        let of = |user, certificate, key: &str| {
+            let payers = tenants.clone().payers(user, certificate);
+            payers.tenant(payers.of_key(key.as_bytes())).name.clone()
+        };
+        assert_eq!(of("u", Some("api"), "/a"), "EtcdDB/user");
+        assert_eq!(of("c", Some("api"), "/a"), "EtcdDB/certificate");
+        assert_eq!(of("c", None, "/a/c"), "EtcdDB/short");
+        assert_eq!(of("", Some("other"), "/a/b/c"), "EtcdDB/long");
+        assert_eq!(of("c", None, "/b"), "EtcdDB/counted");
+        assert_eq!(of("", None, "/b"), "EtcdDB/EtcdData");
+        assert_eq!(of("root", Some("api"), "/a"), "system/admins");
+    }
+}

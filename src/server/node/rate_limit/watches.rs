@@ -1,0 +1,119 @@
+//! What watches cost. Events that are delivered as they happen are only counted. History that is
+//! replayed is paid for like a list, by the tenants of the watched keys.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use prost::Message;
+use tokio::time::{Duration, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    Payer, attribution,
+    charge::{Charge, Demand},
+    estimate::Method,
+    priority::Lane,
+    tenants::Payers,
+};
+use crate::{
+    storage::metering::Meter,
+    watch::{Metering, ReplayTicket},
+};
+use base::{
+    proto::etcdserverpb::WatchResponse,
+    rate_limit::cost::{self, Item, ONE},
+    types::KeyRange,
+};
+
+/// Revisions by which a watcher may be behind and still pass the queue, as one that waits for a
+/// lock or has just reconnected is.
+const RECENT_REVISIONS: i64 = 1000;
+
+/// Pause before a watcher tries again to enter a full queue. It can't be refused.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// One read of the history.
+struct Replay {
+    charge: Charge,
+    payers: Payers,
+    range: KeyRange,
+    /// Not that of the charge: the rows that are passed over are other tenants'.
+    meter: Meter,
+    /// Bytes of the events that were found, as [`event_bytes`] gives them.
+    found: BTreeMap<usize, (Bytes, usize)>,
+}
+
+impl Metering for Payer {
+    fn admit(
+        &self,
+        range: KeyRange,
+        behind: i64,
+    ) -> BoxFuture<'static, Option<Box<dyn ReplayTicket>>> {
+        if !self.ledger.is_on() {
+            return std::future::ready(None).boxed();
+        }
+        let payer = self.clone();
+        let lane = if behind <= RECENT_REVISIONS { Lane::Replay } else { Lane::Ordinary };
+        let waiting = async move {
+            loop {
+                let (payers, queued_as) = (payer.payers()?, (payer.connection, 0));
+                let estimate = vec![Item { keys: Some(range.clone()), units: ONE, deleted: 0 }];
+                let demand =
+                    Demand { method: Method::Watch, lane, estimate, floor: ONE, queued_as };
+                if let Ok(charge) = Charge::acquire(payers.clone(), demand).await {
+                    let meter = Meter::new(payers.tenants.segments.clone());
+                    let replay = Replay { charge, payers, range, meter, found: BTreeMap::new() };
+                    return Some(Box::new(replay) as Box<dyn ReplayTicket>);
+                }
+                sleep(RETRY).await;
+            }
+        };
+        // A task, since a stream is polled only while its client reads, and would block the queue.
+        AbortOnDropHandle::new(tokio::spawn(waiting)).map(|ticket| ticket.ok().flatten()).boxed()
+    }
+
+    fn count(&self, responses: &mut dyn Iterator<Item = &WatchResponse>) {
+        let Some(payers) = self.payers() else { return };
+        for response in responses {
+            for (at, (_, bytes)) in event_bytes(&payers, &mut [response].into_iter()) {
+                payers.tenant(at).count(Method::Watch, 1, cost::events(bytes));
+            }
+        }
+    }
+}
+
+impl ReplayTicket for Replay {
+    fn meter(&self) -> Meter {
+        self.meter.clone()
+    }
+
+    fn found(&mut self, responses: &mut dyn Iterator<Item = &WatchResponse>) {
+        self.found = event_bytes(&self.payers, responses);
+    }
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        let units = self.meter.take().iter().map(|(_, work)| attribution::of_work(work)).sum();
+        let mut items = vec![Item { keys: Some(self.range.clone()), units, deleted: 0 }];
+        for (key, bytes) in self.found.values() {
+            items.push(Item::new(key, &Bytes::new(), cost::events(*bytes)));
+        }
+        self.charge.pay(&items);
+    }
+}
+
+/// By tenant: one of its keys, and the bytes of its events.
+fn event_bytes(
+    payers: &Payers,
+    responses: &mut dyn Iterator<Item = &WatchResponse>,
+) -> BTreeMap<usize, (Bytes, usize)> {
+    let mut all = BTreeMap::new();
+    for event in responses.flat_map(|response| &response.events) {
+        let Some(kv) = &event.kv else { continue };
+        let (_, bytes) = all.entry(payers.of_key(&kv.key)).or_insert_with(|| (kv.key.clone(), 0));
+        *bytes += event.encoded_len();
+    }
+    all
+}

@@ -1,0 +1,297 @@
+//! What is left of a cluster that has lost a majority of its members, and going on with one of
+//! them.
+//!
+//! The others may come back, with a history that goes on where the survivor's ends. So the cluster
+//! that goes on is another one, with an id of its own: clients can tell the two apart, and members
+//! of the old one are refused, and end when they are told so.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::join_all;
+use tracing::info;
+
+use crate::{
+    membership::{Members, Role},
+    mvcc::Head,
+    node::{Ended, Error, Options, peer_rpc::request},
+    raft::{self, PeerError, Raft, StartError},
+    storage::Storage,
+};
+use base::{
+    proto::{
+        command::ForceNewCluster,
+        etcdserverpb::Member,
+        peer::LogAsked,
+        region::{MemberLeft, MemberLog, Recovery, RegionsForceRecoverResponse},
+    },
+    sync::watch,
+    types::{LogId, MemberId},
+};
+
+/// How far the revision jumps beyond what the survivor has: further than clients of the lost
+/// majority can have seen. etcd's documentation advises the same, and counts a week of 1,500 writes
+/// a second.
+const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+
+/// How long another member may take to answer: several round trips around the earth.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why this member does not become a cluster of its own.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotRecovered {
+    #[error("member {0} leads: there is nothing to recover")]
+    Led(String),
+    #[error(
+        "a majority of the voters answers ({0}): there is nothing to recover; if there is no \
+         leader because the write region is lost, \
+         `orrery region failover --to REGION --force` elects one elsewhere"
+    )]
+    MajorityAnswers(String),
+    #[error("member {0} has more of the log: ask that one")]
+    Behind(String),
+    #[error("only witnesses are left, which hold no keys: there is nothing to go on with")]
+    NoKeys,
+    #[error(
+        "member {0} runs with --role=read, and the only member of a cluster must vote: start it \
+         with --role=voter first"
+    )]
+    Reads(String),
+    #[error("revision {0} is too large to go on from")]
+    RevisionTooLarge(i64),
+}
+
+/// What members know of each other when most of them are lost. Clones share everything.
+#[derive(Clone)]
+pub struct Survivors {
+    raft: Raft,
+    storage: Storage,
+    members: watch::Receiver<Arc<Members>>,
+    role: Role,
+    /// Tells the process that this member ends, and why.
+    end: watch::Sender<Option<Ended>>,
+}
+
+impl Survivors {
+    pub(crate) fn new(
+        raft: &Raft,
+        storage: &Storage,
+        members: &watch::Receiver<Arc<Members>>,
+        role: Role,
+        end: watch::Sender<Option<Ended>>,
+    ) -> Survivors {
+        let (raft, storage, members) = (raft.clone(), storage.clone(), members.clone());
+        Survivors { raft, storage, members, role, end }
+    }
+
+    /// What this member has.
+    pub(crate) fn log(&self) -> Result<MemberLog, Error> {
+        let last = self.raft.last_entry().unwrap_or(LogId { term: 0, node: 0, index: 0 });
+        // Read before the revision: what is applied meanwhile then counts twice instead of not at
+        // all.
+        let applied = self.raft.applied().index();
+        let leaderless_ms = self.raft.leaderless_for().as_millis();
+        Ok(MemberLog {
+            last_index: last.index,
+            last_term: last.term,
+            last_leader: last.node,
+            committed: self.raft.committed_index(),
+            applied,
+            revision: Head::read(&self.storage.snapshot())?.revision.get(),
+            leaderless_ms: u64::try_from(leaderless_ms).unwrap_or(u64::MAX),
+        })
+    }
+
+    /// Reports what is left. If the loss is accepted, this member ends with [`Ended::Recovering`]
+    /// and is a cluster of its own when it starts again. The header is the caller's.
+    ///
+    /// # Errors
+    /// See [`NotRecovered`]; or the store can't be read.
+    pub async fn recover(
+        &self,
+        accept_data_loss: bool,
+    ) -> Result<RegionsForceRecoverResponse, Error> {
+        let members = self.members.borrow().clone();
+        let logs = self.logs(&members).await?;
+        self.check_lost(&members, &logs)?;
+        let own = self.raft.id();
+        let with_keys = logs.iter().filter(|(id, _)| members.role(**id) != Role::Witness);
+        let with_keys = with_keys.map(|(id, log)| (*id, *log)).collect();
+        let newest = newest(&with_keys, own).ok_or(NotRecovered::NoKeys)?;
+        let rows = members.rows.iter().map(|row| left(&members, &row.member, &logs));
+        let report = RegionsForceRecoverResponse {
+            members: rows.collect(),
+            newest: newest.0,
+            ..RegionsForceRecoverResponse::default()
+        };
+        if !accept_data_loss {
+            return Ok(report);
+        }
+        if newest != own {
+            return Err(NotRecovered::Behind(name(&members, newest)).into());
+        }
+        // By its present flags: what the list says of it changes only with a leader.
+        if self.role == Role::Read {
+            return Err(NotRecovered::Reads(name(&members, own)).into());
+        }
+        let log = logs.get(&own).copied().unwrap_or_default();
+        let recovery = decide(&log)?;
+        let is_told = self.end.send_if_modified(|end| {
+            let goes_on = end.is_none();
+            end.get_or_insert(Ended::Recovering(recovery));
+            goes_on
+        });
+        if !is_told {
+            return Err(Error::Stopped);
+        }
+        Ok(RegionsForceRecoverResponse {
+            recovery: Some(recovery),
+            epoch: members.epoch() + 1,
+            committed: log.last_index + raft::FORCED_ENTRIES,
+            ..report
+        })
+    }
+
+    /// What each member that answers has, this one included.
+    async fn logs(&self, members: &Members) -> Result<BTreeMap<MemberId, MemberLog>, Error> {
+        let own = self.raft.id();
+        let listed = members.rows.iter().map(|row| MemberId(row.member.id));
+        let mut others: BTreeSet<MemberId> = listed.chain(self.raft.voters()).collect();
+        others.remove(&own);
+        let asked = others.into_iter().map(async |id| Some((id, self.ask(id).await?)));
+        let mut logs: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+        logs.insert(own, self.log()?);
+        Ok(logs)
+    }
+
+    async fn ask(&self, member: MemberId) -> Option<MemberLog> {
+        match request::ask(self.raft.peers(), member, LogAsked {}, ANSWER_TIMEOUT).await {
+            Ok(log) => Some(log),
+            // It runs a release that does not know the question.
+            Err(PeerError::Failed(_)) => Some(MemberLog::default()),
+            Err(_) => None,
+        }
+    }
+
+    fn check_lost(
+        &self,
+        members: &Members,
+        logs: &BTreeMap<MemberId, MemberLog>,
+    ) -> Result<(), NotRecovered> {
+        if let Some(leader) = self.raft.leadership().borrow().leader {
+            return Err(NotRecovered::Led(name(members, leader)));
+        }
+        let answer: BTreeSet<MemberId> = logs.keys().copied().collect();
+        if self.raft.is_quorum(&answer) {
+            let names: Vec<String> = answer.iter().map(|id| name(members, *id)).collect();
+            return Err(NotRecovered::MajorityAnswers(names.join(", ")));
+        }
+        Ok(())
+    }
+}
+
+/// The member that has all that any of them has of what was committed, by the rule by which Raft's
+/// voters judge a candidate. Of several, this member or the one with the lowest id.
+fn newest(logs: &BTreeMap<MemberId, MemberLog>, own: MemberId) -> Option<MemberId> {
+    let rank = |(id, log): &(&MemberId, &MemberLog)| {
+        let (term, node, index) = (log.last_term, log.last_leader, log.last_index);
+        (LogId { term, node, index }, **id == own, Reverse(**id))
+    };
+    logs.iter().max_by_key(rank).map(|(id, _)| *id)
+}
+
+/// The cluster that a member with this log is to become.
+fn decide(log: &MemberLog) -> Result<Recovery, NotRecovered> {
+    // Each entry that is not applied yet makes one revision at most.
+    let unapplied = i64::try_from(log.last_index.saturating_sub(log.applied)).unwrap_or(i64::MAX);
+    let revision = log.revision.checked_add(unapplied);
+    let revision = revision.and_then(|revision| revision.checked_add(REVISIONS_SKIPPED));
+    let revision = revision.ok_or(NotRecovered::RevisionTooLarge(log.revision))?;
+    // Random: two survivors that don't see each other must not become the same cluster.
+    Ok(Recovery { cluster_id: rand::random::<u64>().max(1), revision })
+}
+
+fn left(members: &Members, member: &Member, logs: &BTreeMap<MemberId, MemberLog>) -> MemberLeft {
+    let id = MemberId(member.id);
+    let labels = members.labels(id);
+    MemberLeft {
+        id: id.0,
+        name: member.name.clone(),
+        region: labels.region.clone(),
+        zone: labels.zone.clone(),
+        is_learner: member.is_learner,
+        client_urls: member.client_ur_ls.clone(),
+        log: logs.get(&id).copied(),
+    }
+}
+
+/// As people know it.
+fn name(members: &Members, id: MemberId) -> String {
+    let name = members.get(id).map_or("", |row| &row.member.name);
+    let name = if name.is_empty() { id.to_string() } else { name.to_owned() };
+    match members.labels(id).region.as_str() {
+        "" => name,
+        region => format!("{name} in {region}"),
+    }
+}
+
+/// Makes the member whose log and state these are the only one of its cluster, before it starts.
+pub(crate) fn force(
+    options: &Options,
+    storage: &Storage,
+    request: &ForceNewCluster,
+) -> Result<(), StartError> {
+    let (files, log) = (options.files.clone(), options.log.clone());
+    let forced = raft::force_new_cluster(files, log, storage, request.clone())?;
+    if let Some(raft::Forced { committed_before, committed }) = forced {
+        let identity = options.identity;
+        info!(
+            cluster_id = %identity.cluster, local_member_id = %identity.member,
+            wal_commit_index = committed_before, commit_index = committed,
+            "forcing restart member"
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(own: u64, logs: &[(u64, (u64, u64, u64))], expected: u64) {
+        let log = |(last_term, last_leader, last_index)| MemberLog {
+            last_term,
+            last_leader,
+            last_index,
+            ..MemberLog::default()
+        };
+        let logs = logs.iter().map(|(id, last)| (MemberId(*id), log(*last))).collect();
+        assert_eq!(newest(&logs, MemberId(own)), Some(MemberId(expected)));
+    }
+
+    #[test]
+    fn the_newest_log_is_the_one_that_could_win_an_election() {
+        check(1, &[(1, (3, 1, 9))], 1);
+        check(1, &[(1, (3, 1, 9)), (2, (3, 1, 10))], 2);
+        // Longer, and written by a leader that others have replaced.
+        check(1, &[(1, (3, 1, 90)), (2, (4, 1, 10))], 2);
+        check(1, &[(1, (3, 1, 90)), (2, (3, 2, 10))], 2);
+        check(2, &[(1, (3, 1, 9)), (2, (3, 1, 9)), (3, (3, 1, 9))], 2);
+        check(4, &[(1, (3, 1, 9)), (2, (3, 1, 9)), (4, (3, 1, 8))], 1);
+    }
+
+    #[test]
+    fn the_revision_jumps_over_all_that_the_log_may_hold() {
+        let log = MemberLog { last_index: 25, applied: 20, revision: 17, ..MemberLog::default() };
+        let (one, other) = (decide(&log).unwrap(), decide(&log).unwrap());
+        assert_eq!(one.revision, 17 + 5 + REVISIONS_SKIPPED);
+        assert_ne!(one.cluster_id, other.cluster_id);
+        let log = MemberLog { revision: i64::MAX - 3, ..log };
+        assert_eq!(decide(&log), Err(NotRecovered::RevisionTooLarge(i64::MAX - 3)));
+    }
+}

@@ -1,0 +1,207 @@
+//! Saving the state as an etcd database file, for a client that asks for it.
+
+use std::{
+    fs::File,
+    io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::PathBuf,
+    sync::Arc,
+    time::Instant,
+};
+
+use sha2::{Digest, Sha256};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::{
+    etcd_format,
+    membership::Members,
+    node::Error,
+    storage::{self, Storage, off_thread},
+};
+use base::{telemetry::METERS, types::Version};
+
+/// Files that exist at a time, each as large as the state: a request for one more waits.
+const SAVED_MAX: usize = 4;
+
+/// Bytes that are written between two checks of the disk's free space.
+const ROOM_CHECK_BYTES: u64 = 16 << 20;
+
+/// Bytes that are written, or read, at once.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Bytes of a chunk, as in etcd.
+const CHUNK_BYTES: u64 = 32 << 10;
+
+/// Saves the state. Clones share the bound on files at a time.
+#[derive(Clone)]
+pub struct Saver {
+    storage: Storage,
+    /// Where the files are until they are sent; `None` when the state is in memory.
+    dir: Option<PathBuf>,
+    slots: Arc<Semaphore>,
+}
+
+/// A complete file without a name: it is gone when this is dropped.
+pub struct Saved {
+    file: BufReader<File>,
+    size: u64,
+    sent: u64,
+    digest: Option<Sha256>,
+    storage_version: Option<Version>,
+    begun: Instant,
+    _slot: OwnedSemaphorePermit,
+}
+
+/// A part of the file, or, last of all, its SHA-256.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chunk {
+    pub bytes: Vec<u8>,
+    /// Bytes of the file that are still to come.
+    pub remaining: u64,
+}
+
+impl Saver {
+    pub(crate) fn new(storage: Storage, dir: Option<PathBuf>) -> Saver {
+        Saver { storage, dir, slots: Arc::new(Semaphore::new(SAVED_MAX)) }
+    }
+
+    /// Writes a file with everything that this member has applied, at one moment. Takes seconds for
+    /// each GiB; only the caller waits for it.
+    pub async fn save(&self) -> Result<Saved, Error> {
+        let slot = self.slots.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
+        let (begun, storage, dir) = (Instant::now(), self.storage.clone(), self.dir.clone());
+        let written = off_thread(move || {
+            let dir = dir.ok_or(io::ErrorKind::Unsupported).map_err(io::Error::from)?;
+            let file = Guarded::new(tempfile::tempfile_in(dir)?)?;
+            let out = BufWriter::with_capacity(BUFFER_BYTES, file);
+            let snapshot = storage.snapshot();
+            let version = Members::read(&snapshot)?.versions.storage();
+            let (out, size) = etcd_format::save(&snapshot, out)?;
+            let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?.file;
+            file.seek(SeekFrom::Start(0))?;
+            // The slot is taken until the file is gone, also if the caller was cancelled.
+            Ok((file, size, version, slot))
+        });
+        let (file, size, storage_version, slot) = written.await.map_err(unsaved)?;
+        let file = BufReader::with_capacity(BUFFER_BYTES, file);
+        let digest = Some(Sha256::new());
+        Ok(Saved { file, size, sent: 0, digest, storage_version, begun, _slot: slot })
+    }
+
+    /// The same with a name, for any etcd and nobody but this user. Replaces what has that name.
+    pub(crate) async fn save_as(&self, path: PathBuf) -> Result<(), Error> {
+        let snapshot = self.storage.snapshot();
+        let written = off_thread(move || {
+            let mut options = File::options();
+            let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
+            let file = file.open(path)?;
+            etcd_format::save_for_any(&snapshot, Guarded::new(file.try_clone()?)?, &file)
+        });
+        written.await.map_err(unsaved)
+    }
+}
+
+fn unsaved(error: etcd_format::Error) -> Error {
+    match error {
+        etcd_format::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
+            Error::NoRoomToSave
+        }
+        error => Error::Save(error.to_string()),
+    }
+}
+
+impl Saved {
+    /// The oldest etcd that can read the file; `None` before the cluster has decided on one.
+    pub fn storage_version(&self) -> Option<Version> {
+        self.storage_version
+    }
+
+    /// Bytes of the file.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// The next part; `None` after the digest. Reads a file, so it does not belong on a thread of
+    /// the runtime.
+    pub fn next_chunk(&mut self) -> Result<Option<Chunk>, Error> {
+        let Some(digest) = &mut self.digest else { return Ok(None) };
+        let length = CHUNK_BYTES.min(self.size - self.sent);
+        if length == 0 {
+            let digest = self.digest.take().map(Digest::finalize).unwrap_or_default();
+            return Ok(Some(Chunk { bytes: digest.to_vec(), remaining: 0 }));
+        }
+        let mut bytes = vec![0; usize::try_from(length).unwrap_or_default()];
+        self.file.read_exact(&mut bytes).map_err(|error| Error::Save(error.to_string()))?;
+        digest.update(&bytes);
+        self.sent += length;
+        Ok(Some(Chunk { bytes, remaining: self.size - self.sent }))
+    }
+}
+
+impl Drop for Saved {
+    fn drop(&mut self) {
+        METERS.disk.snapshot.observe(self.begun.elapsed());
+    }
+}
+
+/// A file that refuses to grow when the disk has no room left.
+struct Guarded {
+    file: File,
+    unchecked: u64,
+}
+
+impl Guarded {
+    fn new(file: File) -> io::Result<Guarded> {
+        storage::check_room(&file)?;
+        Ok(Guarded { file, unchecked: 0 })
+    }
+}
+
+impl Write for Guarded {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.unchecked += written as u64;
+        if self.unchecked >= ROOM_CHECK_BYTES {
+            self.unchecked = 0;
+            storage::check_room(&self.file)?;
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Seek for Guarded {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures::FutureExt;
+    use tokio::runtime::Builder;
+
+    use super::*;
+    use crate::storage::Place;
+
+    #[test]
+    fn a_cancelled_save_keeps_its_slot_until_its_file_is_written() {
+        let runtime = Builder::new_multi_thread().max_blocking_threads(1).build().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let saver = Saver::new(Storage::open(Place::Memory).unwrap(), Some(dir.path().to_owned()));
+        // The only blocking thread is busy, so the file is not written yet.
+        let (release, released) = mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        runtime.block_on(async {
+            assert!(saver.save().now_or_never().is_none());
+            assert_eq!(saver.slots.available_permits(), SAVED_MAX - 1);
+            drop(release);
+            drop(saver.slots.acquire_many(SAVED_MAX.try_into().unwrap()).await.unwrap());
+        });
+    }
+}

@@ -1,0 +1,5 @@
+//! Leader election: candidacy, failure detection and the fast election.
+
+pub(crate) mod campaign;
+pub(crate) mod failure_detector;
+pub(crate) mod fast_election;

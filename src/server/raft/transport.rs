@@ -1,0 +1,472 @@
+//! The connections between members.
+//!
+//! A member dials one connection per lane to each other member, the one for snapshots only while it
+//! sends one; what it asks and what it is asked never share a connection. The [`Gate`] judges which
+//! members are let in; what those ask goes to the [`Handler`]. Nothing is ever sent twice: a
+//! request whose connection ends fails, and its caller decides.
+
+mod accept;
+mod addresses;
+mod adoption;
+mod control;
+mod dial;
+mod error;
+mod error_log;
+mod handler;
+mod handshake;
+mod http;
+mod incoming;
+mod join;
+mod replication;
+mod rtt;
+mod serve;
+mod snapshot;
+mod wire;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::Stream;
+use tokio::{
+    sync::{Notify, mpsc, oneshot},
+    time::{Instant, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+pub use adoption::{Claim, Stand, fetch_claim, tell_claim};
+pub use error::{PeerError, SnapshotError};
+pub use handler::{AppendRequests, Arriving, Gate, Handler, SnapshotChunks};
+pub use handshake::{Lane, Refusal};
+pub use http::{Cluster, FetchError, fetch_members};
+pub use join::post_join;
+pub use replication::{AppendReceiver, AppendSender};
+
+use self::{
+    addresses::Addresses,
+    dial::{Backoff, Dialer},
+    incoming::{Incoming, Seldom},
+    rtt::{Patience, RoundTrips},
+    wire::Terms,
+};
+use super::{
+    formats::Formats,
+    message::{Reply, Request, SnapshotHeld, SnapshotReply, SnapshotStart},
+};
+use base::{
+    network::{Listener, Network, PeerUrl, Tls},
+    sync::watch,
+    telemetry::{METERS, PeerMeter},
+    types::{ClusterId, MemberId},
+};
+
+/// What identifies this member.
+#[derive(Clone, Copy, Debug)]
+pub struct Identity {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    /// Made with the data directory.
+    pub incarnation: u64,
+    /// The Raft group; there is one now, number 0.
+    pub group: u32,
+}
+
+pub struct Options {
+    pub identity: Identity,
+    pub network: Arc<dyn Network>,
+    /// For peer URLs with TLS; those fail without it.
+    pub tls: Option<Tls>,
+    pub gate: Arc<dyn Gate>,
+    /// A connection with unanswered requests and no sign of life for this long is closed. About one
+    /// election timeout; [`Peers::be_patient`] changes it.
+    pub dead_after: Duration,
+    /// No larger message is sent or received:
+    /// [`PAYLOAD_BYTES_MAX`](super::frame::PAYLOAD_BYTES_MAX) unless requests may be larger than
+    /// that. The same on all members.
+    pub payload_bytes_max: usize,
+    pub formats: Formats,
+    /// For the randomness of pauses between dials.
+    pub seed: u64,
+}
+
+/// The state of the urgent connection to a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// Being dialled, for the first time or after it was up.
+    Dialling,
+    Up {
+        since: Instant,
+    },
+    /// The last dial failed. More are made until one succeeds.
+    Down {
+        since: Instant,
+        error: PeerError,
+    },
+}
+
+impl Link {
+    fn error(&self) -> Option<PeerError> {
+        match self {
+            Link::Dialling | Link::Up { .. } => None,
+            Link::Down { error, .. } => Some(error.clone()),
+        }
+    }
+}
+
+/// Handle to the connections; clones share them.
+#[derive(Clone)]
+pub struct Peers {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    options: Options,
+    patience: Patience,
+    peers: Mutex<BTreeMap<MemberId, Peer>>,
+    incoming: Incoming,
+    /// At most one line a second about connections that come to nothing.
+    strangers: Seldom,
+    /// Notified whenever an urgent connection comes up.
+    established: Arc<Notify>,
+    stop: CancellationToken,
+    tasks: TaskTracker,
+}
+
+/// Another member, as seen from here.
+struct Peer {
+    addresses: Arc<Addresses>,
+    urgent: mpsc::Sender<control::Pending>,
+    replication: mpsc::Sender<replication::Opening>,
+    link: watch::Receiver<Link>,
+    round_trips: RoundTrips,
+    wakes: [Arc<Notify>; 2],
+    /// Ends the lanes at once.
+    stop: CancellationToken,
+}
+
+/// A port that is open and not served yet.
+pub struct Bound {
+    /// With the port that the system chose for port 0.
+    pub url: PeerUrl,
+    listener: Box<dyn Listener>,
+}
+
+impl Peers {
+    pub fn new(options: Options) -> Peers {
+        let own = options.identity.member;
+        METERS.peers.known(own, own, true);
+        let shared = Shared {
+            patience: Patience::new(options.dead_after),
+            options,
+            peers: Mutex::default(),
+            incoming: Incoming::default(),
+            strangers: Seldom::default(),
+            established: Arc::default(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        };
+        Peers { shared: Arc::new(shared) }
+    }
+
+    /// The formats that this member knows, and those that it may be sent.
+    pub(super) fn formats(&self) -> Formats {
+        self.shared.options.formats.clone()
+    }
+
+    /// Opens the port of a peer URL.
+    pub async fn bind(&self, url: &PeerUrl) -> io::Result<Bound> {
+        if url.tls && self.shared.options.tls.is_none() {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured"));
+        }
+        let listener = self.shared.options.network.bind(&url.address).await?;
+        let address = listener.local()?;
+        Ok(Bound { url: PeerUrl { tls: url.tls, address }, listener })
+    }
+
+    /// Lets members in at that port.
+    pub fn serve(&self, bound: Bound, handler: Arc<dyn Handler>) {
+        let shared = Arc::clone(&self.shared);
+        let tls = bound.url.tls;
+        self.shared.tasks.spawn(accept::run(shared, bound.listener, tls, handler));
+    }
+
+    /// Where the member can be reached; its addresses are tried in turn. Connections that are up
+    /// stay. This member's own id is ignored.
+    pub fn set_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
+        if member == self.shared.options.identity.member || self.shared.stop.is_cancelled() {
+            return;
+        }
+        let mut peers = self.shared.peers();
+        match peers.get(&member) {
+            Some(peer) => {
+                if peer.addresses.list(addresses) {
+                    peer.wake();
+                }
+            }
+            None => {
+                METERS.peers.known(self.shared.options.identity.member, member, true);
+                peers.insert(member, self.shared.start_lanes(member, addresses));
+            }
+        }
+    }
+
+    /// Where else the member may be, for as long as it can't be reached where it is listed.
+    pub(crate) fn set_other_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
+        if let Some(peer) = self.shared.peers().get(&member)
+            && peer.addresses.add(addresses)
+        {
+            peer.wake();
+        }
+    }
+
+    /// The same for addresses at which other members have reached it.
+    pub(crate) fn set_reported_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
+        if let Some(peer) = self.shared.peers().get(&member)
+            && peer.addresses.report(addresses)
+        {
+            peer.wake();
+        }
+    }
+
+    /// Where the member was reached last, and where it is listed.
+    pub(crate) fn known_addresses(&self, member: MemberId) -> Vec<PeerUrl> {
+        self.shared.peers().get(&member).map(|peer| peer.addresses.known()).unwrap_or_default()
+    }
+
+    /// Where the member was reached last, if it is not listed there.
+    pub(crate) fn found_at(&self, member: MemberId) -> Option<PeerUrl> {
+        self.shared.peers().get(&member).and_then(|peer| peer.addresses.found())
+    }
+
+    /// Whether the member, and no other, answers at this address.
+    pub(crate) async fn answers_at(&self, member: MemberId, url: &PeerUrl) -> bool {
+        self.shared.dialer(member, Lane::Urgent, Arc::default()).knock(url).await
+    }
+
+    /// Closes all connections to and from the member. It may dial again: the [`Gate`] judges it
+    /// then.
+    pub fn remove(&self, member: MemberId) {
+        if let Some(peer) = self.shared.peers().remove(&member) {
+            peer.stop.cancel();
+            METERS.peers.known(self.shared.options.identity.member, member, false);
+        }
+        self.shared.incoming.close(member);
+    }
+
+    /// When the urgent connection to the member came up; `None` while it is down.
+    pub fn connected(&self, member: MemberId) -> Option<Instant> {
+        match self.link(member).map(|link| link.borrow().clone()) {
+            Some(Link::Up { since }) => Some(since),
+            Some(Link::Dialling | Link::Down { .. }) | None => None,
+        }
+    }
+
+    /// The members to which the urgent connection is up.
+    pub(crate) fn connected_members(&self) -> Vec<MemberId> {
+        let peers = self.shared.peers();
+        let up = peers.iter().filter(|(_, peer)| matches!(*peer.link.borrow(), Link::Up { .. }));
+        up.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns once an urgent connection has come up since the last return. For one caller only.
+    pub(crate) async fn next_connection(&self) {
+        self.shared.established.notified().await;
+    }
+
+    /// The state of the urgent connection to the member, and its changes.
+    pub fn link(&self, member: MemberId) -> Option<watch::Receiver<Link>> {
+        self.shared.peers().get(&member).map(|peer| peer.link.clone())
+    }
+
+    /// The usual round trip to the member; `None` while it is not known.
+    pub fn round_trip(&self, member: MemberId) -> Option<Duration> {
+        let round_trips = self.shared.peers().get(&member).map(|peer| peer.round_trips.clone())?;
+        self.connected(member).and_then(|_| round_trips.usual())
+    }
+
+    /// How long a connection may be silent from now on.
+    pub fn be_patient(&self, dead_after: Duration) {
+        self.shared.patience.set(dead_after);
+    }
+
+    /// Asks over the urgent lane. Any number of requests can be under way.
+    pub async fn request(
+        &self,
+        to: MemberId,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Reply, PeerError> {
+        self.check_size(request.bytes())?;
+        let queue = self.lane(to, |peer| peer.urgent.clone())?;
+        let (answer, answered) = oneshot::channel();
+        let asked = async {
+            let pending = control::Pending { request, answer };
+            queue.send(pending).await.map_err(|_| PeerError::Stopped)?;
+            answered.await.unwrap_or(Err(PeerError::Stopped))
+        };
+        match timeout(limit, asked).await {
+            Ok(Ok(Reply::Failed(failed))) => Err(PeerError::Failed(failed)),
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(error)) => {
+                self.shared.meter(to).sent_failures.inc();
+                Err(error)
+            }
+            Err(_) => {
+                self.shared.meter(to).sent_failures.inc();
+                Err(PeerError::TimedOut)
+            }
+        }
+    }
+
+    /// An opaque request of the layer above.
+    pub async fn call(
+        &self,
+        to: MemberId,
+        request: Bytes,
+        limit: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let reply = self.request(to, Request::Call(request), limit).await?;
+        let Reply::Call(reply) = reply else { return Err(PeerError::WrongReply) };
+        Ok(reply)
+    }
+
+    /// A new stream of append requests to the member, in place of the one before.
+    pub async fn append_stream(
+        &self,
+        to: MemberId,
+    ) -> Result<(AppendSender, AppendReceiver), PeerError> {
+        let queue = self.lane(to, |peer| peer.replication.clone())?;
+        let (opening, opened) = oneshot::channel();
+        queue.send(opening).await.map_err(|_| PeerError::Stopped)?;
+        opened.await.unwrap_or(Err(PeerError::Stopped))
+    }
+
+    /// Sends a snapshot and waits until it is installed there, or `cancel` is done. With a `name`
+    /// the other side keeps what has arrived for a while, and `chunks` is told what it has, to go
+    /// on from there.
+    pub async fn send_snapshot<S>(
+        &self,
+        to: MemberId,
+        (name, start): (u64, SnapshotStart),
+        chunks: impl FnOnce(SnapshotHeld) -> S + Send,
+        cancel: impl Future<Output = ()> + Send,
+    ) -> Result<SnapshotReply, PeerError>
+    where
+        S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
+    {
+        let (addresses, stop) =
+            self.lane(to, |peer| (Arc::clone(&peer.addresses), peer.stop.clone()))?;
+        let dialer = self.shared.dialer(to, Lane::Snapshot, addresses);
+        tokio::select! {
+            result = snapshot::send(&dialer, (name, start), chunks) => result,
+            () = cancel => Err(PeerError::Cancelled),
+            () = stop.cancelled() => Err(PeerError::Stopped),
+        }
+    }
+
+    /// Closes every connection and every port, and waits until all is quiet.
+    pub async fn shutdown(&self) {
+        self.shared.stop.cancel();
+        self.shared.peers().clear();
+        self.shared.tasks.close();
+        self.shared.tasks.wait().await;
+    }
+
+    fn lane<T>(&self, to: MemberId, pick: impl FnOnce(&Peer) -> T) -> Result<T, PeerError> {
+        if self.shared.stop.is_cancelled() {
+            return Err(PeerError::Stopped);
+        }
+        self.shared.peers().get(&to).map(pick).ok_or(PeerError::Unknown(to))
+    }
+
+    fn check_size(&self, bytes: usize) -> Result<(), PeerError> {
+        let maximum = self.shared.options.payload_bytes_max;
+        if bytes > maximum { Err(PeerError::TooLarge { bytes, maximum }) } else { Ok(()) }
+    }
+}
+
+impl Peer {
+    /// Has the member dialled now: it has shown that it is there.
+    fn wake(&self) {
+        self.wakes.iter().for_each(|wake| wake.notify_one());
+    }
+}
+
+impl Shared {
+    /// A panic elsewhere is no reason to panic here: each change under the lock is one insertion or
+    /// removal.
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<MemberId, Peer>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn terms(&self) -> Terms {
+        Terms {
+            group: self.options.identity.group,
+            payload_bytes_max: self.options.payload_bytes_max,
+            dead_after: self.patience.get(),
+        }
+    }
+
+    fn wake(&self, member: MemberId) {
+        if let Some(peer) = self.peers().get(&member) {
+            peer.wake();
+        }
+    }
+
+    fn dialer(&self, target: MemberId, lane: Lane, addresses: Arc<Addresses>) -> Dialer {
+        Dialer {
+            identity: self.options.identity,
+            target,
+            lane,
+            addresses,
+            network: Arc::clone(&self.options.network),
+            tls: self.options.tls.clone(),
+            gate: Arc::clone(&self.options.gate),
+            formats: self.options.formats.clone(),
+            terms: self.terms(),
+            meter: self.meter(target),
+        }
+    }
+
+    fn meter(&self, member: MemberId) -> PeerMeter {
+        METERS.peers.peer(self.options.identity.member, member)
+    }
+
+    fn start_lanes(&self, member: MemberId, addresses: Vec<PeerUrl>) -> Peer {
+        let addresses = Arc::new(Addresses::new(addresses));
+        let wakes = [Arc::new(Notify::new()), Arc::new(Notify::new())];
+        let (urgent, urgent_queue) = mpsc::channel(control::QUEUED_REQUESTS);
+        let (replication, replication_queue) = mpsc::channel(replication::QUEUED_STREAMS);
+        let (link_sender, link) = watch::channel(Link::Dialling);
+        let round_trips = RoundTrips::default();
+        let stop = self.stop.child_token();
+        let seed = |lane: Lane| self.options.seed ^ member.0 ^ lane as u64;
+        let urgent_lane = control::Lane {
+            dialer: self.dialer(member, Lane::Urgent, Arc::clone(&addresses)),
+            queue: urgent_queue,
+            link: link_sender,
+            backoff: Backoff::new(seed(Lane::Urgent), Arc::clone(&wakes[0])),
+            patience: self.patience.clone(),
+            round_trips: round_trips.clone(),
+            reached: Arc::clone(&wakes[1]),
+            established: Arc::clone(&self.established),
+        };
+        let replication_lane = replication::Lane {
+            dialer: self.dialer(member, Lane::Replication, Arc::clone(&addresses)),
+            queue: replication_queue,
+            link: link.clone(),
+            backoff: Backoff::new(seed(Lane::Replication), Arc::clone(&wakes[1])),
+            patience: self.patience.clone(),
+        };
+        self.tasks.spawn(stop.clone().run_until_cancelled_owned(urgent_lane.run()));
+        self.tasks.spawn(stop.clone().run_until_cancelled_owned(replication_lane.run()));
+        Peer { addresses, urgent, replication, link, round_trips, wakes, stop }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,337 @@
+//! What the peer port says to HTTP: `/version` and `/members`, as etcd's does; and the client that
+//! a joining member uses to learn the list of members.
+
+use std::{io, time::Duration};
+
+use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::{
+    Handler,
+    adoption::{self, Claim, Stand},
+    dial::{bounded, connect},
+    join,
+};
+use base::{
+    network::{Network, PeerUrl, Stream, Tls},
+    proto::etcdserverpb::Member,
+    types::{ClusterId, MemberId},
+};
+
+/// Longest head of a request. Ours has 100 bytes, and so has curl's.
+const REQUEST_BYTES_MAX: usize = 8 << 10;
+/// Room for a list of a thousand members with their URLs.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// How long to wait for the list of members in all.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+const CLUSTER_HEADER: &str = "X-Etcd-Cluster-ID";
+/// Only where there are any.
+const FORMER_HEADER: &str = "X-Orrery-Former-Cluster-IDs";
+/// Members that have run. Client URLs in the list show that as well, but a witness has none.
+const STARTED_HEADER: &str = "X-Orrery-Started-Members";
+
+/// A cluster, as one of its members describes it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Cluster {
+    pub id: ClusterId,
+    /// The ids that it had before it was recovered by force.
+    pub former: Vec<ClusterId>,
+    pub members: Vec<Member>,
+    /// Ids of those that have run.
+    pub started: Vec<MemberId>,
+}
+
+/// One member in JSON, with etcd's names.
+#[derive(Serialize, Deserialize)]
+struct Row {
+    id: u64,
+    #[serde(rename = "peerURLs", default)]
+    peer_urls: Vec<String>,
+    #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
+    is_learner: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(rename = "clientURLs", default, skip_serializing_if = "Vec::is_empty")]
+    client_urls: Vec<String>,
+}
+
+impl From<Member> for Row {
+    fn from(member: Member) -> Row {
+        Row {
+            id: member.id,
+            peer_urls: member.peer_ur_ls,
+            is_learner: member.is_learner,
+            name: member.name,
+            client_urls: member.client_ur_ls,
+        }
+    }
+}
+
+impl From<Row> for Member {
+    fn from(row: Row) -> Member {
+        Member {
+            id: row.id,
+            name: row.name,
+            peer_ur_ls: row.peer_urls,
+            client_ur_ls: row.client_urls,
+            is_learner: row.is_learner,
+        }
+    }
+}
+
+/// Answers one request and closes the connection. `received` has been read from it already. The
+/// caller bounds the time.
+pub(super) async fn serve(
+    mut stream: Stream,
+    mut received: BytesMut,
+    cluster: ClusterId,
+    handler: &dyn Handler,
+) -> io::Result<()> {
+    read_head(&mut stream, &mut received).await?;
+    let former = list(FORMER_HEADER, handler.former().iter().map(ToString::to_string));
+    let started = list(STARTED_HEADER, handler.started().iter().map(|id| format!("{:x}", id.0)));
+    let answer = match join::question(&received).and_then(|asked| handler.join(asked)) {
+        Some(joined) => ("200 OK", join::page(&joined.await)),
+        None => answer(&received, |path| page(path, handler)),
+    };
+    respond(stream, cluster, &(former + &started), answer).await
+}
+
+pub(super) async fn read_head(stream: &mut Stream, received: &mut BytesMut) -> io::Result<()> {
+    while head_end(received).is_none() {
+        if received.len() > REQUEST_BYTES_MAX || stream.read_buf(received).await? == 0 {
+            return Err(io::Error::other("it is no HTTP request"));
+        }
+    }
+    Ok(())
+}
+
+/// `headers` are whole lines.
+pub(super) async fn respond(
+    mut stream: Stream,
+    cluster: ClusterId,
+    headers: &str,
+    (status, body): (&str, String),
+) -> io::Result<()> {
+    let kind = if status == "200 OK" { "application/json" } else { "text/plain; charset=utf-8" };
+    let length = body.len();
+    let response = format!(
+        "HTTP/1.1 {status}\r\n{CLUSTER_HEADER}: {cluster}\r\n{headers}\
+         Content-Type: {kind}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+    );
+    stream.write_all(response.as_bytes()).await?;
+    stream.shutdown().await
+}
+
+/// A header with this list; nothing where it is empty.
+fn list(header: &str, items: impl Iterator<Item = String>) -> String {
+    let items: Vec<String> = items.collect();
+    if items.is_empty() { String::new() } else { format!("{header}: {}\r\n", items.join(",")) }
+}
+
+fn page(path: &[u8], handler: &dyn Handler) -> Option<String> {
+    match path {
+        b"/version" => Some(handler.version()),
+        b"/members" => {
+            let rows: Vec<Row> = handler.members().into_iter().map(Row::from).collect();
+            Some(serde_json::to_string(&rows).expect("rows of plain fields become JSON") + "\n")
+        }
+        // Whoever knows the members has the state.
+        _ if path == adoption::PAGE.as_bytes() && !handler.members().is_empty() => {
+            Some(Claim { stand: Stand::Won, ..Claim::default() }.page())
+        }
+        _ => None,
+    }
+}
+
+/// Status line and body for a request's head. `page` is given the path.
+pub(super) fn answer(
+    head: &[u8],
+    page: impl FnOnce(&[u8]) -> Option<String>,
+) -> (&'static str, String) {
+    let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
+    let mut words = line.split(|byte| *byte == b' ');
+    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    match (page(target.split(|byte| *byte == b'?').next().unwrap_or_default()), method) {
+        (None, _) => ("404 Not Found", "404 page not found\n".to_owned()),
+        (Some(body), b"GET") => ("200 OK", body),
+        (Some(_), _) => ("405 Method Not Allowed", "Method Not Allowed\n".to_owned()),
+    }
+}
+
+fn head_end(bytes: &[u8]) -> Option<usize> {
+    bytes.windows(4).position(|window| window == b"\r\n\r\n").map(|at| at + 4)
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error("{url}: {error}")]
+    Io { url: PeerUrl, error: io::Error },
+    #[error("{url} does not answer as a member's peer URL does: {reason}")]
+    Answer { url: PeerUrl, reason: String },
+}
+
+/// The cluster as the member at `url` knows it. Takes a few seconds at most.
+pub async fn fetch_members(
+    network: &dyn Network,
+    tls: Option<&Tls>,
+    url: &PeerUrl,
+) -> Result<Cluster, FetchError> {
+    let response = bounded(FETCH_TIMEOUT, request(network, tls, url, "/members")).await;
+    let response = response.map_err(|error| FetchError::Io { url: url.clone(), error })?;
+    parse(&response).map_err(|reason| FetchError::Answer { url: url.clone(), reason })
+}
+
+/// The whole response to a GET.
+pub(super) async fn request(
+    network: &dyn Network,
+    tls: Option<&Tls>,
+    url: &PeerUrl,
+    path: &str,
+) -> io::Result<Vec<u8>> {
+    exchange(network, tls, url, (&format!("GET {path}"), "")).await
+}
+
+/// The same for any method and path, with whole lines of headers. HTTP/1.0, so that the end of the
+/// response is the end of the connection.
+pub(super) async fn exchange(
+    network: &dyn Network,
+    tls: Option<&Tls>,
+    url: &PeerUrl,
+    (asked, headers): (&str, &str),
+) -> io::Result<Vec<u8>> {
+    let mut stream = connect(network, tls, url).await?;
+    let request = format!("{asked} HTTP/1.0\r\nHost: {}\r\n{headers}\r\n", url.address);
+    stream.write_all(request.as_bytes()).await?;
+    stream.flush().await?;
+    let mut response = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX as u64 + 1).read_to_end(&mut response).await?;
+    Ok(response)
+}
+
+/// A whole response of a member that has the page.
+pub(super) struct Page<'a> {
+    head: &'a str,
+    pub(super) cluster: ClusterId,
+    pub(super) body: &'a [u8],
+}
+
+impl Page<'_> {
+    pub(super) fn read(response: &[u8]) -> Result<Page<'_>, String> {
+        if response.len() > RESPONSE_BYTES_MAX {
+            return Err("the answer is too long".to_owned());
+        }
+        let (head, body) = response.split_at(head_end(response).ok_or("no HTTP")?);
+        let head = str::from_utf8(head).map_err(|_| "no HTTP")?;
+        let status =
+            head.lines().next().and_then(|line| line.split(' ').nth(1)).ok_or("no HTTP")?;
+        if status != "200" {
+            return Err(format!("status {status}"));
+        }
+        let cluster = id(field(head, CLUSTER_HEADER).ok_or("no cluster id")?);
+        let cluster = ClusterId(cluster.ok_or("a bad cluster id")?);
+        if field(head, "Content-Length").is_some_and(|length| length != body.len().to_string()) {
+            return Err("the answer was cut off".to_owned());
+        }
+        Ok(Page { head, cluster, body })
+    }
+}
+
+pub(super) fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    let mut fields = head.split("\r\n").skip(1).filter_map(|line| line.split_once(':'));
+    fields.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+}
+
+fn id(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+fn parse(response: &[u8]) -> Result<Cluster, String> {
+    let Page { head, cluster, body } = Page::read(response)?;
+    let ids = |name: &str| -> Option<Vec<u64>> {
+        field(head, name).into_iter().flat_map(|ids| ids.split(',')).map(id).collect()
+    };
+    let former = ids(FORMER_HEADER).ok_or("a bad former cluster id")?;
+    let started = ids(STARTED_HEADER).ok_or("a bad id of a member")?;
+    let rows: Vec<Row> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    let members = rows.into_iter().map(Member::from).collect();
+    Ok(Cluster {
+        id: cluster,
+        former: former.into_iter().map(ClusterId).collect(),
+        members,
+        started: started.into_iter().map(MemberId).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_of_members_is_written_as_etcd_writes_it() {
+        let member = Member {
+            id: 9372538179322589801,
+            name: "m1".to_owned(),
+            peer_ur_ls: vec!["http://10.10.0.9:2380".to_owned()],
+            client_ur_ls: vec!["http://10.10.0.9:2379".to_owned()],
+            is_learner: false,
+        };
+        let unstarted = Member {
+            id: 1,
+            name: String::new(),
+            peer_ur_ls: vec!["http://10.10.0.8:2380".to_owned()],
+            client_ur_ls: vec![],
+            is_learner: true,
+        };
+        #[track_caller]
+        fn check(member: Member, expected: &str) {
+            let json = serde_json::to_string(&Row::from(member.clone())).unwrap();
+            assert_eq!(json, expected);
+            let row: Row = serde_json::from_str(expected).unwrap();
+            assert_eq!(Member::from(row), member);
+        }
+        check(
+            member,
+            concat!(
+                r#"{"id":9372538179322589801,"peerURLs":["http://10.10.0.9:2380"],"#,
+                r#""name":"m1","clientURLs":["http://10.10.0.9:2379"]}"#
+            ),
+        );
+        check(unstarted, r#"{"id":1,"peerURLs":["http://10.10.0.8:2380"],"isLearner":true}"#);
+    }
+
+    #[test]
+    fn what_is_no_list_of_members_is_an_error() {
+        #[track_caller]
+        fn check(response: &str, reason: &str) {
+            let error = parse(response.as_bytes()).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+        check("", "no HTTP");
+        check("220 smtp.example ESMTP\r\n", "no HTTP");
+        check("HTTP/1.1 404 Not Found\r\n\r\n", "status 404");
+        check("HTTP/1.1 200 OK\r\n\r\n[]", "no cluster id");
+        check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: xyz\r\n\r\n[]", "bad cluster id");
+        check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\nContent-Length: 9\r\n\r\n[]", "cut off");
+        check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\n\r\n{}", "expected a sequence");
+        let is_parsed = |head: &str, id: u64, former: &[u64], started: &[u64]| {
+            let response = format!("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: {head}\r\n\r\n[]");
+            let expected = Cluster {
+                id: ClusterId(id),
+                former: former.iter().copied().map(ClusterId).collect(),
+                members: Vec::new(),
+                started: started.iter().copied().map(MemberId).collect(),
+            };
+            assert_eq!(parse(response.as_bytes()), Ok(expected));
+        };
+        is_parsed("cdf818194e3a8c32", 0xcdf818194e3a8c32, &[], &[]);
+        is_parsed("3\r\nX-Orrery-Former-Cluster-IDs: a,7", 3, &[10, 7], &[]);
+        is_parsed("3\r\nX-Orrery-Started-Members: b,1", 3, &[], &[11, 1]);
+        check(
+            "HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\nX-Orrery-Former-Cluster-IDs: a,\r\n\r\n[]",
+            "a bad former cluster id",
+        );
+    }
+}

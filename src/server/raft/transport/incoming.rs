@@ -1,0 +1,133 @@
+//! Connections that other members made: at most one per member and lane.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    error_log::Trouble,
+    handshake::{Hello, Lane},
+};
+use base::types::MemberId;
+
+/// What is connected now. A member that dials anew has given up its older connection, perhaps
+/// without our having heard of it, so the newer one takes its place.
+#[derive(Default)]
+pub(super) struct Incoming(Mutex<Connections>);
+
+#[derive(Default)]
+struct Connections {
+    by_lane: BTreeMap<(MemberId, Lane), (u64, CancellationToken)>,
+    count: u64,
+}
+
+impl Incoming {
+    /// Ends the older connection and gives the new one a number. `close` ends the new one.
+    pub(super) fn enter(&self, hello: &Hello, close: CancellationToken) -> u64 {
+        let mut connections = self.lock();
+        connections.count += 1;
+        let number = connections.count;
+        let entry = (number, close);
+        if let Some((_, older)) = connections.by_lane.insert((hello.member, hello.lane), entry) {
+            older.cancel();
+        }
+        number
+    }
+
+    /// The connection of that number is over.
+    pub(super) fn leave(&self, hello: &Hello, number: u64) {
+        let mut connections = self.lock();
+        let key = (hello.member, hello.lane);
+        if connections.by_lane.get(&key).is_some_and(|(current, _)| *current == number) {
+            connections.by_lane.remove(&key);
+        }
+    }
+
+    /// Ends all connections of the member.
+    pub(super) fn close(&self, member: MemberId) {
+        self.lock().by_lane.retain(|(from, _), (_, close)| {
+            if *from == member {
+                close.cancel();
+            }
+            *from != member
+        });
+    }
+
+    /// How many are connected.
+    #[cfg(test)]
+    pub(super) fn count(&self) -> usize {
+        self.lock().by_lane.len()
+    }
+
+    /// How many there have been.
+    #[cfg(test)]
+    pub(super) fn entered(&self) -> u64 {
+        self.lock().count
+    }
+
+    /// No change can be left half-way by a panic, so a poisoned lock is as good as another.
+    fn lock(&self) -> MutexGuard<'_, Connections> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Lets a log line about a connection that came to nothing through: once for each reason and
+/// address, and then seldom. Never more than one a second, however many reasons there are.
+#[derive(Default)]
+pub(super) struct Seldom(Mutex<Said>);
+
+#[derive(Default)]
+struct Said {
+    reasons: Trouble,
+    last: Option<Instant>,
+    unsaid: u64,
+}
+
+impl Seldom {
+    /// `None` to log nothing now; otherwise how many lines were left out since the last one.
+    pub(super) fn allow(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
+        let now = Instant::now();
+        // Without the port, which is another one for each connection.
+        let reason = format!("{:?} {reason}", from.map(|from| from.ip()));
+        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_early = said.last.is_some_and(|last| now - last < Duration::from_secs(1));
+        // A reason that comes too early is not noted as told: its next line gets through.
+        if is_early || !said.reasons.is_due(&reason) {
+            said.unsaid += 1;
+            return None;
+        }
+        said.last = Some(now);
+        Some(std::mem::take(&mut said.unsaid))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_reason_and_address_gets_one_line_and_another_after_a_while() {
+        let (seldom, mut port) = (Seldom::default(), 0_u16);
+        let mut allow = |host: u8, reason: &str| {
+            port += 1;
+            seldom.allow(Some(SocketAddr::from(([10, 0, 0, host], port))), reason)
+        };
+        let second = Duration::from_secs(1);
+        assert_eq!([allow(1, "wrong"), allow(2, "wrong")], [Some(0), None], "one a second");
+        tokio::time::advance(second).await;
+        assert_eq!([allow(1, "wrong"), allow(2, "wrong")], [None, Some(2)]);
+        tokio::time::advance(second).await;
+        assert_eq!(allow(1, "removed"), Some(0));
+        for _ in 0..100 {
+            tokio::time::advance(second).await;
+            assert_eq!(allow(1, "wrong"), None);
+        }
+        tokio::time::advance(600 * second).await;
+        assert_eq!(allow(1, "wrong"), Some(100));
+    }
+}

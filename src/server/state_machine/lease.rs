@@ -1,0 +1,83 @@
+//! Granting, revoking and checkpointing leases.
+
+use super::{
+    Failure, Rejection, Reply,
+    apply::Effects,
+    command::{About, Replicated, Right, Space, State},
+    kv,
+};
+use crate::lease::{self, Lease, TTL_MAX, table};
+use base::{
+    proto::etcdserverpb::{
+        LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
+    },
+    types::{LeaseId, RequestKind},
+};
+
+/// The proposing member has chosen the id and raised the time to the allowed minimum.
+impl Replicated for LeaseGrantRequest {
+    const ABOUT: About = About::store(RequestKind::LeaseGrant, Space::Takes, Right::User);
+
+    fn carry_out(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+        let (id, ttl_secs) = (LeaseId::from_wire(self.id), self.ttl);
+        let id = id.ok_or(Rejection::Malformed("a lease without an id"))?;
+        match u64::try_from(ttl_secs) {
+            Ok(secs) if secs > TTL_MAX.as_secs() => {
+                return Err(Rejection::LeaseTtlTooLarge(ttl_secs).into());
+            }
+            Ok(1..) => {}
+            Ok(0) | Err(_) => return Err(Rejection::Malformed("a lease without time").into()),
+        }
+        if table::get(batch, id)?.is_some() {
+            return Err(Rejection::LeaseExists(id).into());
+        }
+        let lease = Lease { id, ttl_secs, remaining_secs: None };
+        table::put(batch, &lease);
+        let reply = Reply::LeaseGrant(LeaseGrantResponse {
+            header: kv::header(*head),
+            id: id.get(),
+            ttl: ttl_secs,
+            error: String::new(),
+        });
+        Ok(Effects { reply, leases: vec![lease::Change::Granted(lease)], ..Effects::done() })
+    }
+}
+
+/// Deletes the keys of the lease in order, all in one revision, and the lease.
+impl Replicated for LeaseRevokeRequest {
+    const ABOUT: About = About::store(RequestKind::LeaseRevoke, Space::TakesNone, Right::ToKeys);
+
+    fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
+        let id = LeaseId::from_wire(self.id);
+        let id = id.ok_or(Rejection::Malformed("a revocation without an id"))?;
+        let attached = table::keys(state.batch, id)?;
+        // Only a lease that exists has keys, so most revocations need one search instead of two.
+        if attached.is_empty() {
+            table::get(state.batch, id)?.ok_or(Rejection::LeaseNotFound(id))?;
+        }
+        state.edit(|edit| {
+            attached.into_iter().for_each(|key| kv::delete(edit, key, Some(id)));
+            table::remove(edit.batch(), id);
+            Ok((Reply::Done, vec![lease::Change::Revoked(id)]))
+        })
+    }
+}
+
+/// Records the remaining time of leases. Those that are gone by now are skipped; as in etcd, a
+/// remaining time of 0 stands for the full time.
+impl Replicated for LeaseCheckpointRequest {
+    const ABOUT: About = About::store(RequestKind::LeaseCheckpoint, Space::Outside, Right::Judged);
+
+    fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
+        let mut leases = Vec::new();
+        for checkpoint in self.checkpoints {
+            let Some(id) = LeaseId::from_wire(checkpoint.id) else { continue };
+            let Some(mut lease) = table::get(batch, id)? else { continue };
+            let remaining = checkpoint.remaining_ttl.min(lease.ttl_secs);
+            lease.remaining_secs = (remaining > 0).then_some(remaining);
+            table::put(batch, &lease);
+            leases.push(lease::Change::Checkpointed(lease));
+        }
+        Ok(Effects { leases, ..Effects::done() })
+    }
+}

@@ -1,0 +1,290 @@
+//! Storage limits: the keys and bytes under each limited prefix, and the writes that exceed them.
+//!
+//! Invariants:
+//!
+//! 1. The usage equals a scan of the prefixes at its revision. Every change of a key is an event,
+//!    and every event is counted; a copy from a source has no events, so a scan follows it.
+//! 2. A write is judged by its net effect, on the branches that it takes, before its first change.
+//! 3. Commands are refused only from [`Format::LIMITS`] on. Earlier releases would apply them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{Failure, Rejection, View};
+use crate::{
+    membership::Members,
+    migration::prefix::bounds,
+    mvcc::{self, Head, Live, txn::Path},
+    storage::{
+        Batch, Error, Rows,
+        tables::{MetaKey, Table},
+    },
+};
+use base::{
+    proto::{
+        etcdserverpb::{PutRequest, TxnRequest, request_op::Request},
+        mvccpb::Event,
+        throughput::{BudgetsSet, Limit, LimitUsage, PrefixUsage},
+    },
+    types::{Format, KeyRange, Revision},
+};
+
+/// Existing keys may grow until the limit is exceeded by one part in this many: Kubernetes updates
+/// an object before it deletes it.
+const GRACE: u64 = 10;
+
+/// Bytes of history that are read at once to bring a count up to date.
+const HISTORY_BYTES: usize = 4 << 20;
+
+/// A request that may add keys or bytes.
+#[derive(Clone, Copy)]
+pub enum Write<'a> {
+    Put(&'a PutRequest),
+    Txn(&'a TxnRequest),
+}
+
+/// The puts and deletions on the branches that a request takes.
+#[derive(Default)]
+pub(super) struct Changes<'a> {
+    puts: Vec<&'a PutRequest>,
+    deletions: Vec<KeyRange>,
+}
+
+impl<'a> Changes<'a> {
+    pub(super) fn of_put(put: &'a PutRequest) -> Changes<'a> {
+        Changes { puts: vec![put], deletions: Vec::new() }
+    }
+
+    pub(super) fn with_txn(mut self, txn: &'a TxnRequest, path: &Path) -> Changes<'a> {
+        let mut nested = path.nested.iter();
+        for operation in path.branch(txn) {
+            match &operation.request {
+                Some(Request::RequestPut(put)) => self.puts.push(put),
+                Some(Request::RequestDeleteRange(it)) => {
+                    self.deletions.push(KeyRange::from_wire(it.key.clone(), it.range_end.clone()));
+                }
+                Some(Request::RequestTxn(txn)) => {
+                    let path = nested.next().expect("the path has one entry for each transaction");
+                    self = self.with_txn(txn, path);
+                }
+                Some(Request::RequestRange(_)) | None => {}
+            }
+        }
+        self
+    }
+
+    /// The rejection for the first limit that they would exceed.
+    fn exceed(
+        &self,
+        (rows, at): (&dyn Rows, Revision),
+        limits: &[Limit],
+        usage: &LimitUsage,
+    ) -> Result<Option<Rejection>, Error> {
+        let mut deleted = None;
+        for (limit, before) in limits.iter().zip(&usage.prefixes) {
+            let puts = || self.puts.iter().filter(|put| covers(limit, &put.key));
+            let mut after = *before;
+            puts().for_each(|put| add(&mut after, put.key.len() + put.value.len()));
+            // Only near a limit does it matter what the keys hold now.
+            if exceeded(limit, *before, after, true).is_none() {
+                continue;
+            }
+            let mut creates = false;
+            for put in puts() {
+                let old = match put.ignore_value {
+                    true => Some(put.key.len() + put.value.len()),
+                    false => size_at(rows, &put.key, at)?,
+                };
+                creates |= old.is_none();
+                old.into_iter().for_each(|bytes| remove(&mut after, bytes));
+            }
+            if deleted.is_none() {
+                deleted = Some(self.deleted(rows, at)?);
+            }
+            let freed = deleted.iter().flatten().filter(|(key, _)| covers(limit, key));
+            freed.for_each(|(_, bytes)| remove(&mut after, *bytes));
+            if let Some(amount) = exceeded(limit, *before, after, creates) {
+                return Ok(Some(Rejection::OverLimit { prefix: limit.prefix.clone(), amount }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The size of each key that is deleted. Deletions may overlap.
+    fn deleted(&self, rows: &dyn Rows, at: Revision) -> Result<BTreeMap<Bytes, usize>, Error> {
+        let mut sizes = BTreeMap::new();
+        for range in &self.deletions {
+            let mut live = Live::over(rows, range, at)?;
+            while let Some(version) = live.step()? {
+                let kv = version.read(rows)?;
+                sizes.insert(live.key()?, kv.key.len() + kv.value.len());
+            }
+        }
+        Ok(sizes)
+    }
+}
+
+/// Refuses a command that would exceed a limit.
+pub(super) fn enforce<'a>(
+    (rows, head): (&dyn Rows, Head),
+    (budgets, usage): (&BudgetsSet, &LimitUsage),
+    changes: impl FnOnce() -> Changes<'a>,
+) -> Result<(), Failure> {
+    if budgets.counted.is_none() || only_observes(budgets) {
+        return Ok(());
+    }
+    fail::fail_point!("limits-not-applied", |_| Ok(()));
+    match changes().exceed((rows, head.revision), budgets.limits(), usage)? {
+        // A restored cluster has its old budgets, but starts with the first format.
+        Some(rejection) if Members::read(rows)?.format >= Format::LIMITS => Err(rejection.into()),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The rejection that a write would get in this view; `None` also if nothing is counted yet.
+///
+/// # Errors
+/// The store can't be read.
+pub fn predict(
+    view: &View,
+    budgets: &BudgetsSet,
+    write: Write<'_>,
+) -> Result<Option<Rejection>, Error> {
+    let rows = view.keys().snapshot();
+    let head = Head::read(rows)?;
+    let usage = stored(rows, head.revision, budgets)?.filter(|_| !only_observes(budgets));
+    let Some(usage) = usage else { return Ok(None) };
+    let changes = match write {
+        Write::Put(put) => Changes::of_put(put),
+        Write::Txn(txn) => Changes::default().with_txn(txn, &Path::choose(rows, head, txn)?),
+    };
+    changes.exceed((rows, head.revision), budgets.limits(), &usage)
+}
+
+/// The stored usage, if it is that of this revision and these budgets.
+///
+/// # Errors
+/// The store can't be read.
+pub fn stored(
+    rows: &dyn Rows,
+    at: Revision,
+    budgets: &BudgetsSet,
+) -> Result<Option<LimitUsage>, Error> {
+    let row = rows.get(Table::Meta, &MetaKey::LimitUsage.key())?.unwrap_or_default();
+    let usage = LimitUsage::decode(row).map_err(|_| Table::Meta.corrupt("the usage of limits"))?;
+    let expected = (at.get(), budgets.version, budgets.limits().len());
+    Ok(((usage.revision, usage.version, usage.prefixes.len()) == expected).then_some(usage))
+}
+
+pub(super) fn store(batch: &mut Batch<'_>, usage: &LimitUsage) {
+    batch.put(Table::Meta, &MetaKey::LimitUsage.key(), usage.encode_to_vec());
+}
+
+/// Counts by reading every key and value under the prefixes, except for those in `known`.
+///
+/// # Errors
+/// The store can't be read.
+pub fn count(
+    (rows, at): (&dyn Rows, Revision),
+    limits: &[Limit],
+    known: (&[Limit], &[PrefixUsage]),
+) -> Result<LimitUsage, Error> {
+    let known: BTreeMap<_, _> = known.0.iter().map(|it| &it.prefix).zip(known.1).collect();
+    let scan = |limit: &Limit| {
+        if let Some(usage) = known.get(&limit.prefix) {
+            return Ok(**usage);
+        }
+        let (mut live, mut usage) = (Live::over(rows, &range(limit), at)?, PrefixUsage::default());
+        while let Some(version) = live.step()? {
+            let kv = version.read(rows)?;
+            add(&mut usage, kv.key.len() + kv.value.len());
+        }
+        Ok(usage)
+    };
+    let prefixes = limits.iter().map(scan).collect::<Result<_, Error>>()?;
+    Ok(LimitUsage { revision: at.get(), version: 0, prefixes })
+}
+
+/// Brings an earlier count up to the head; `None` if the history in between is compacted.
+pub(super) fn catch_up(
+    (rows, head): (&dyn Rows, Head),
+    limits: &[Limit],
+    mut usage: LimitUsage,
+) -> Result<Option<LimitUsage>, mvcc::Error> {
+    let Ok(counted_at) = head.readable(usage.revision) else { return Ok(None) };
+    let (mut from, ranges) = (counted_at.next(), limits.iter().map(range).collect::<Vec<_>>());
+    while from <= head.revision {
+        let changes;
+        (changes, from) = mvcc::history(rows, head, &ranges, from, HISTORY_BYTES)?;
+        changes.iter().try_for_each(|change| track(rows, limits, &mut usage, &change.events))?;
+    }
+    Ok(Some(usage))
+}
+
+/// Adds the effect of events that are already in `rows`.
+pub(super) fn track(
+    rows: &dyn Rows,
+    limits: &[Limit],
+    usage: &mut LimitUsage,
+    events: &[Event],
+) -> Result<(), Error> {
+    for kv in events.iter().filter_map(|event| event.kv.as_ref()) {
+        let each = limits.iter().zip(&mut usage.prefixes);
+        let mut affected = each.filter(|(limit, _)| covers(limit, &kv.key)).peekable();
+        let before = affected.peek().and_then(|_| Revision::from_wire(kv.mod_revision - 1));
+        let Some(before) = before else { continue };
+        let old = size_at(rows, &kv.key, before)?;
+        for (_, usage) in affected {
+            old.into_iter().for_each(|bytes| remove(usage, bytes));
+            if kv.version != 0 {
+                add(usage, kv.key.len() + kv.value.len());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The limit in words, if a change exceeds it. What does not grow always passes.
+fn exceeded(
+    limit: &Limit,
+    before: PrefixUsage,
+    after: PrefixUsage,
+    creates: bool,
+) -> Option<String> {
+    if limit.keys > 0 && after.keys > limit.keys.max(before.keys) {
+        return Some(format!("{} keys", limit.keys));
+    }
+    let allowed = limit.bytes.saturating_add(if creates { 0 } else { limit.bytes / GRACE });
+    let is_exceeded = limit.bytes > 0 && after.bytes > allowed.max(before.bytes);
+    is_exceeded.then(|| format!("{} bytes", limit.bytes))
+}
+
+fn size_at(rows: &dyn Rows, key: &[u8], at: Revision) -> Result<Option<usize>, Error> {
+    let size = |version: mvcc::Version| Ok(key.len() + version.read(rows)?.value.len());
+    mvcc::live(rows, key, at)?.map(size).transpose()
+}
+
+fn only_observes(budgets: &BudgetsSet) -> bool {
+    budgets.budgets.as_ref().is_some_and(|it| it.observe)
+}
+
+fn covers(limit: &Limit, key: &[u8]) -> bool {
+    key.starts_with(limit.prefix.as_bytes())
+}
+
+fn range(limit: &Limit) -> KeyRange {
+    let (start, end) = bounds(&limit.prefix);
+    KeyRange::Between(start, end)
+}
+
+fn add(usage: &mut PrefixUsage, bytes: usize) {
+    usage.keys += 1;
+    usage.bytes += bytes as u64;
+}
+
+fn remove(usage: &mut PrefixUsage, bytes: usize) {
+    usage.keys = usage.keys.saturating_sub(1);
+    usage.bytes = usage.bytes.saturating_sub(bytes as u64);
+}

@@ -1,0 +1,165 @@
+//! Storage limits, beside a model that applies each write to a copy and then counts.
+
+use std::collections::BTreeMap;
+
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+use super::*;
+use crate::state_machine::{prefix_quota, rate_limit};
+use base::{
+    proto::throughput::{Budgets, BudgetsSet, Limit, LimitUsage, PrefixUsage},
+    types::Format,
+};
+
+const KEYS: [&str; 8] = ["a", "k/1", "k/2", "k/3", "k/n/1", "k/n/2", "k/n/3", "z"];
+
+/// The size of each key with its value, and its lease.
+type Model = BTreeMap<&'static str, (u64, i64)>;
+
+fn nested_limits() -> Vec<Limit> {
+    let limit = |prefix: &str, keys, bytes| Limit { prefix: prefix.into(), keys, bytes };
+    vec![limit("k/", 4, 200), limit("k/n/", 2, 0)]
+}
+
+impl Machine {
+    fn with_format(format: Format) -> Machine {
+        let machine = Machine::new();
+        let snapshot = machine.storage.snapshot();
+        let mut batch = snapshot.batch();
+        membership::table::put_format(&mut batch, format);
+        batch.write().unwrap();
+        machine
+    }
+
+    fn count(&self) -> LimitUsage {
+        let at = self.machine.revision();
+        prefix_quota::count((&self.storage.snapshot(), at), &nested_limits(), Default::default())
+            .unwrap()
+    }
+
+    fn set_limits(&mut self, counted: Option<LimitUsage>) {
+        let version = rate_limit::read(&self.storage.snapshot()).unwrap().version;
+        let budgets = Some(Budgets { limits: nested_limits(), ..Budgets::default() });
+        let set = Box::new(BudgetsSet { budgets, version, counted });
+        self.apply(Operation::BudgetsSet(set)).reply.unwrap();
+    }
+
+    fn usage(&self) -> Vec<PrefixUsage> {
+        let (rows, at) = (self.storage.snapshot(), self.machine.revision());
+        prefix_quota::stored(&rows, at, &rate_limit::read(&rows).unwrap())
+            .unwrap()
+            .unwrap()
+            .prefixes
+    }
+}
+
+fn usage_of(model: &Model, limit: &Limit) -> PrefixUsage {
+    let sizes = model.iter().filter(|(key, _)| key.starts_with(&limit.prefix)).map(|(_, it)| it.0);
+    PrefixUsage { keys: sizes.clone().count() as u64, bytes: sizes.sum() }
+}
+
+fn fits(before: &Model, after: &Model, limit: &Limit) -> bool {
+    let creates = after.keys().any(|it| it.starts_with(&limit.prefix) && !before.contains_key(it));
+    let (before, after) = (usage_of(before, limit), usage_of(after, limit));
+    let bytes = if creates { limit.bytes } else { limit.bytes * 11 / 10 };
+    after.keys <= limit.keys && (bytes == 0 || after.bytes <= bytes.max(before.bytes))
+}
+
+/// Changes `model`. The branch that is not taken would exceed every limit.
+fn random_txn(random: &mut StdRng, model: &mut Model) -> TxnRequest {
+    let mut requests = Vec::new();
+    for (key, next) in KEYS.into_iter().zip(KEYS[1..].iter().chain(&["zz"])) {
+        let (bytes, lease) = (random.random_range(0..90), random.random_range(0..2));
+        match random.random_range(0..9) {
+            0 | 1 => {
+                model.insert(key, ((key.len() + bytes) as u64, lease));
+                let value = vec![0; bytes].into();
+                requests.push(Request::RequestPut(PutRequest { value, ..put(key, "", lease) }));
+            }
+            2 => {
+                model.remove(key);
+                requests
+                    .extend([delete(key, next), delete(key, "")].map(Request::RequestDeleteRange));
+            }
+            3 if model.contains_key(key) => {
+                model.entry(key).and_modify(|it| it.1 = lease);
+                requests.push(Request::RequestPut(PutRequest {
+                    ignore_value: true,
+                    ..put(key, "", lease)
+                }));
+            }
+            _ => {}
+        }
+    }
+    let nested = TxnRequest { success: operations(requests), ..TxnRequest::default() };
+    TxnRequest {
+        compare: vec![version_is("never", 1)],
+        success: operations(KEYS.map(|key| Request::RequestPut(put(key, "", 0)))),
+        failure: operations([Request::RequestTxn(nested)]),
+    }
+}
+
+#[test]
+fn exactly_the_writes_that_fit_are_applied_across_restarts_and_compactions() {
+    let (mut machine, mut random) =
+        (Machine::with_format(Format::LIMITS), StdRng::seed_from_u64(1));
+    let (mut model, mut counted, mut refused) = (Model::new(), machine.count(), 0);
+    machine.set_limits(Some(counted.clone()));
+    machine.grant(1, 60);
+    for step in 0..2000 {
+        let mut after = model.clone();
+        let reply = machine.apply(Operation::Txn(random_txn(&mut random, &mut after))).reply;
+        if nested_limits().iter().all(|limit| fits(&model, &after, limit)) {
+            assert!(reply.is_ok(), "{step}: {reply:?}");
+            model = after;
+        } else {
+            assert!(matches!(reply, Err(Rejection::OverLimit { .. })), "{step}: {reply:?}");
+            refused += 1;
+        }
+        let revision = machine.machine.revision().get();
+        match random.random_range(0..30) {
+            0 => machine.machine = StateMachine::open(machine.storage.clone()).unwrap(),
+            1 => drop(
+                machine.apply(Operation::Compact(CompactionRequest { revision, physical: false })),
+            ),
+            2 => counted = machine.count(),
+            3 => machine.set_limits(Some(counted.clone())),
+            4 => {
+                machine.apply(Operation::LeaseRevoke(LeaseRevokeRequest { id: 1 }));
+                machine.grant(1, 60);
+                model.retain(|_, (_, lease)| *lease == 0);
+            }
+            _ => {}
+        }
+        let expected: Vec<_> = nested_limits().iter().map(|it| usage_of(&model, it)).collect();
+        assert_eq!(machine.usage(), expected, "{step}");
+    }
+    assert!((200..1800).contains(&refused), "{refused}");
+}
+
+#[test]
+fn nothing_is_refused_that_a_member_of_an_earlier_release_would_apply() {
+    for (format, is_counted, keys) in
+        [(Format::LIMITS, true, 2), (Format::LIMITS, false, 3), (Format::BUDGETS, true, 3)]
+    {
+        let mut machine = Machine::with_format(format);
+        machine.set_limits(is_counted.then(|| machine.count()));
+        KEYS[4..7].iter().for_each(|key| drop(machine.put(key, "", 0)));
+        assert_eq!(machine.usage()[1].keys, keys);
+    }
+}
+
+#[test]
+fn usage_that_an_earlier_release_has_not_updated_is_counted_again() {
+    let mut machine = Machine::new();
+    machine.set_limits(None);
+    let stale = LimitUsage { version: machine.index, ..machine.count() };
+    machine.put("k/1", "", 0);
+    let snapshot = machine.storage.snapshot();
+    let mut batch = snapshot.batch();
+    prefix_quota::store(&mut batch, &stale);
+    batch.write().unwrap();
+    machine.machine = StateMachine::open(machine.storage.clone()).unwrap();
+    machine.put("k/2", "", 0);
+    assert_eq!(machine.usage()[0].keys, 2);
+}

@@ -1,0 +1,96 @@
+//! Rewriting all files without the rows that were removed.
+//!
+//! RocksDB deletes the inputs of a compaction only when no iterator reads them any more. Beside a
+//! long read, a rewrite would therefore need as much free space as the store takes. On a disk that
+//! lacks this, it goes key range by key range, and waits for the readers in between.
+
+use std::{
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rocksdb::{
+    BottommostLevelCompaction, CompactOptions, DEFAULT_COLUMN_FAMILY_NAME, LiveFile, properties,
+};
+
+use super::{
+    Error, Unit, column_families, engine::engine_error, free_bytes, generation::Generation,
+};
+
+/// How long one step waits for readers to release replaced files.
+const READERS_TIMEOUT: Duration = Duration::from_secs(60);
+
+const READERS_POLL: Duration = Duration::from_millis(20);
+
+impl Generation {
+    /// Returns false if it stopped early because readers kept the space that it needs.
+    pub(super) fn reclaim(&self) -> Result<bool, Error> {
+        self.flush()?;
+        let mut options = CompactOptions::default();
+        // Other compactions may continue meanwhile, and the last level is rewritten, too: it holds
+        // most of the removed rows.
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        let tight = self.path().filter(|dir| !has_room(dir, 2 * self.file_bytes()));
+        for name in [DEFAULT_COLUMN_FAMILY_NAME].into_iter().chain(self.families.second()) {
+            let ends = match tight {
+                Some(dir) => {
+                    let files = self.db.live_files().map_err(engine_error)?;
+                    step_ends(files, name, Unit::of(dir).times(2))
+                }
+                None => Vec::new(),
+            };
+            let mut from = None;
+            for to in ends.iter().map(Some).chain([None]) {
+                if tight.is_some_and(|dir| !self.wait_for_readers(dir)) {
+                    return Ok(false);
+                }
+                self.db.compact_range_cf_opt(
+                    column_families::named(&self.db, name),
+                    from,
+                    to,
+                    &options,
+                );
+                self.check_background()?;
+                from = to;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Waits until the disk has room for a step, or no replaced file is left. False at a timeout.
+    fn wait_for_readers(&self, dir: &Path) -> bool {
+        let deadline = Instant::now() + READERS_TIMEOUT;
+        let live = || self.stored().number(properties::LIVE_SST_FILES_SIZE);
+        while !has_room(dir, 0) && self.file_bytes() > live() {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            thread::sleep(READERS_POLL);
+        }
+        true
+    }
+}
+
+/// Whether `bytes` can be written without using the space of two compactions.
+fn has_room(dir: &Path, bytes: u64) -> bool {
+    let needed = bytes + 2 * Unit::of(dir).compaction_bytes();
+    free_bytes(dir).ok().is_none_or(|free| free >= needed)
+}
+
+/// Keys that divide a family into ranges with about `step_bytes` of files each.
+fn step_ends(mut files: Vec<LiveFile>, family: &str, step_bytes: u64) -> Vec<Vec<u8>> {
+    files.retain(|file| file.column_family_name == family);
+    files.sort_by(|one, other| one.end_key.cmp(&other.end_key));
+    let (mut ends, mut bytes) = (Vec::new(), 0);
+    for file in files {
+        bytes += file.size as u64;
+        if bytes >= step_bytes {
+            ends.extend(file.end_key);
+            bytes = 0;
+        }
+    }
+    ends.dedup();
+    ends
+}

@@ -1,0 +1,142 @@
+//! `orrery throughput`: budgets of request units and limits, what they are used for, and what a
+//! cluster can do. Flags that reach the cluster are etcdctl's; the others are Cosmos DB's.
+
+mod calibrate;
+mod change;
+mod file;
+mod show;
+
+use std::{collections::BTreeSet, ffi::OsString, path::Path, process::ExitCode, time::Duration};
+
+use anyhow::anyhow;
+use clap::{Parser, Subcommand};
+use tonic::{Code, Status};
+
+pub(crate) use self::{change::Change, file::check_duplicates};
+use crate::cluster_dir;
+use base::{
+    proto::etcdserverpb::{AuthUserListRequest, auth_client::AuthClient},
+    proto::throughput::{
+        Budgets, BudgetsSet, ThroughputResponse, ThroughputShowRequest,
+        throughput_client::ThroughputClient,
+    },
+    tool::{
+        Format, Output, Parsed,
+        client::{Connection, duration, of_status},
+        failure::{self, Exit, Failure, failed},
+        parse,
+    },
+};
+
+/// How often a change is made again because somebody else's has come in between.
+const ATTEMPTS: usize = 10;
+
+/// Give tenants budgets of request units, see what they use, and measure what the cluster can do.
+/// Without --endpoints, the cluster is the one that `orrery up` runs here, if there is one.
+#[derive(Debug, Parser)]
+#[command(name = "orrery throughput", disable_help_subcommand = true)]
+struct Arguments {
+    #[command(flatten)]
+    output: Output,
+
+    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    connection: Connection,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show the budgets and limits, and who has used what in the last hour.
+    Show,
+    /// Change budgets or limits, at once and on all members. What is not named stays as it is.
+    Set(Box<change::Flags>),
+    /// Load the cluster fully for a while, and say how many request units a second that were.
+    Calibrate {
+        /// For each of writes, reads and lists.
+        #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
+        time: Duration,
+    },
+}
+
+/// `arguments` begin with the word `throughput`.
+pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
+    failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
+        Parsed::Print(text) => Ok(text),
+        Parsed::Run(arguments) => arguments.run(),
+    }))
+}
+
+impl Arguments {
+    /// What is to be printed.
+    fn run(mut self) -> Result<String, Failure> {
+        cluster_dir::reach(&mut self.connection, None).map_err(failed)?;
+        let (connection, format) = (&self.connection, self.output.format);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(failed)?.block_on(connection.within_limit(async {
+            let change = match self.command {
+                Command::Calibrate { time } => {
+                    return calibrate::run(connection, time, format).await;
+                }
+                Command::Set(flags) => Some(flags.read()?),
+                Command::Show => None,
+            };
+            let shown = apply(connection, change.as_ref()).await?;
+            Ok(if format == Format::Json { show::json(&shown) } else { show::tables(&shown) })
+        }))
+    }
+}
+
+/// Makes a change at the cluster that `orrery up` has made in a directory.
+pub(crate) async fn apply_in(dir: &Path, change: &Change) -> anyhow::Result<()> {
+    let mut connection = Connection::plain();
+    cluster_dir::reach(&mut connection, Some(dir))?;
+    apply(&connection, Some(change)).await.map(drop).map_err(|failure| anyhow!(failure.message))
+}
+
+/// Makes a change, if there is one, and returns what is in force then.
+async fn apply(
+    connection: &Connection,
+    change: Option<&Change>,
+) -> Result<ThroughputResponse, Failure> {
+    let channel = connection.dial_any().await?;
+    let user = connection.as_user(channel.clone()).await?;
+    let mut auth = AuthClient::with_interceptor(channel.clone(), user.clone());
+    let mut client =
+        ThroughputClient::with_interceptor(channel, user).max_decoding_message_size(usize::MAX);
+    for _ in 0..ATTEMPTS {
+        let shown = client.show(ThroughputShowRequest {}).await.map_err(refused)?.into_inner();
+        let BudgetsSet { budgets, version, .. } = shown.in_force.clone().unwrap_or_default();
+        let before = budgets.unwrap_or_default();
+        let after = change.map_or_else(|| Ok(before.clone()), |it| it.of(before.clone()))?;
+        if after == before {
+            return Ok(shown);
+        }
+        let named = |it: &Budgets| it.containers.iter().flat_map(|it| it.users.clone()).collect();
+        let [old, new]: [BTreeSet<String>; 2] = [&before, &after].map(named);
+        if new != old
+            && let Ok(list) = auth.user_list(AuthUserListRequest {}).await
+        {
+            for name in new.difference(&old).filter(|name| !list.get_ref().users.contains(name)) {
+                eprintln!("Warning: there is no user {name:.100} yet.");
+            }
+        }
+        match client.set(BudgetsSet { budgets: Some(after), version, counted: None }).await {
+            Err(status) if status.code() == Code::Aborted => {}
+            set => return Ok(set.map_err(refused)?.into_inner()),
+        }
+    }
+    Err(failed("somebody else keeps changing the budgets"))
+}
+
+fn refused(status: Status) -> Failure {
+    match status.code() {
+        Code::FailedPrecondition => failed(status.message()),
+        Code::Unimplemented => Failure::new(
+            Exit::BadFeature,
+            "--endpoints must name an Orrery of a release that has budgets",
+        ),
+        _ => of_status(status),
+    }
+}

@@ -1,0 +1,145 @@
+//! What a cluster can do, in request units: full load of one kind after the other.
+
+use std::{cell::Cell, time::Duration};
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use indicatif::HumanCount;
+use serde_json::json;
+use tokio::time::Instant;
+use tonic::{Status, service::interceptor::InterceptedService, transport::Channel};
+
+use super::{Format, apply};
+use base::{
+    proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient},
+    rate_limit::cost::{self, Units},
+    tool::{
+        client::{AsUser, Connection, of_status},
+        failure::{Failure, failed},
+        table::{Column, table},
+    },
+};
+
+/// Where it writes; all under it is deleted afterwards.
+const PREFIX: &str = "/orrery-calibrate/";
+const PREFIX_END: &str = "/orrery-calibrate0";
+
+/// Keys, and the bytes of each with its value: the most that the lowest price allows.
+const KEYS: u64 = 5000;
+const KEY_BYTES: usize = 1024;
+
+/// Keys of a list, as Kubernetes asks for them.
+const PAGE_KEYS: i64 = 500;
+
+const CONNECTIONS_EACH: usize = 8;
+
+type Client = KvClient<InterceptedService<Channel, AsUser>>;
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Writes,
+    Reads,
+    Lists,
+}
+
+/// Each kind with its name, and the clients that load a cluster fully with it.
+const KINDS: [(Kind, &str, usize); 3] =
+    [(Kind::Writes, "writes", 256), (Kind::Reads, "reads", 256), (Kind::Lists, "lists", 8)];
+
+/// What is to be printed.
+pub(super) async fn run(
+    connection: &Connection,
+    time: Duration,
+    format: Format,
+) -> Result<String, Failure> {
+    let before = throttled(connection).await?;
+    let mut clients = Vec::new();
+    for endpoint in connection.endpoints() {
+        for _ in 0..CONNECTIONS_EACH {
+            let channel = connection.dial(endpoint).await?;
+            let user = connection.as_user(channel.clone()).await?;
+            clients.push(KvClient::with_interceptor(channel, user));
+        }
+    }
+    let rates = measure(&clients, time).await;
+    let delete =
+        DeleteRangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), prev_kv: false };
+    clients[0].clone().delete_range(delete).await.map_err(of_status)?;
+    let rates = rates.map_err(of_status)?;
+    if throttled(connection).await? > before {
+        return Err(failed(
+            "requests have waited for a budget meanwhile; calibrate as an admin, or with --observe set",
+        ));
+    }
+    let least = rates.iter().map(|(_, _, units)| *units).min().unwrap_or(0);
+    let budgets = least * 8 / 10 / 100 * 100;
+    if format == Format::Json {
+        let kinds = rates.iter().map(|(name, requests, units)| json!({ "name": name, "requests": requests, "requestUnits": units }));
+        let all = json!({ "kinds": kinds.collect::<Vec<_>>(), "requestUnits": least, "budgets": budgets });
+        return Ok(format!("{all:#}\n"));
+    }
+    let row = |(name, requests, units): &(&str, u64, u64)| {
+        [(*name).to_owned(), HumanCount(*requests).to_string(), HumanCount(*units).to_string()]
+    };
+    let rows = table(
+        [Column::left("KIND"), Column::right("A SECOND"), Column::right("RU/S")],
+        rates.iter().map(row),
+    );
+    Ok(format!(
+        "{rows}\nBudgets and pools should add up to {budgets} RU/s at most: 80 % of the least.\n"
+    ))
+}
+
+/// Requests of any tenant that have waited in the last hour.
+async fn throttled(connection: &Connection) -> Result<u64, Failure> {
+    let shown = apply(connection, None).await?;
+    let observes = shown.in_force.and_then(|it| it.budgets).is_some_and(|it| it.observe);
+    let minutes = shown.tenants.iter().flat_map(|tenant| &tenant.minutes);
+    Ok(minutes.map(|it| it.throttled).filter(|_| !observes).sum())
+}
+
+/// Requests and request units a second for each kind.
+async fn measure(
+    clients: &[Client],
+    time: Duration,
+) -> Result<Vec<(&'static str, u64, u64)>, Status> {
+    let (mut rates, written) = (Vec::new(), Cell::new(0));
+    for (kind, name, count) in KINDS {
+        let (begun, sent, units) = (Instant::now(), Cell::new(0), Cell::new(Units::default()));
+        let load = async |mut client: Client| {
+            // However short the time, there is something to read.
+            while begun.elapsed() < time || written.get() + sent.get() < KEYS {
+                let price = one(&mut client, kind, sent.replace(sent.get() + 1)).await?;
+                units.set(units.get() + price);
+            }
+            Ok::<_, Status>(())
+        };
+        try_join_all(clients.iter().cycle().take(count).cloned().map(load)).await?;
+        let each_second = |count: f64| (count / begun.elapsed().as_secs_f64()) as u64;
+        rates.push((name, each_second(sent.get() as f64), each_second(units.get().get())));
+        written.set(KEYS);
+    }
+    Ok(rates)
+}
+
+async fn one(client: &mut Client, kind: Kind, number: u64) -> Result<Units, Status> {
+    // A prime, so that keys are not written in their order.
+    let key = Bytes::from(format!("{PREFIX}{:04}", number * 2_027 % KEYS));
+    let range = match kind {
+        Kind::Writes => {
+            let mut value = vec![0; KEY_BYTES - key.len()];
+            rand::fill(&mut value[..]);
+            let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
+            let price = cost::put(&put, &[]);
+            return client.put(put).await.map(|_| price);
+        }
+        Kind::Reads => RangeRequest { key, ..RangeRequest::default() },
+        Kind::Lists => RangeRequest {
+            key,
+            range_end: PREFIX_END.into(),
+            limit: PAGE_KEYS,
+            ..Default::default()
+        },
+    };
+    Ok(cost::range(&range, client.range(range.clone()).await?.get_ref()))
+}

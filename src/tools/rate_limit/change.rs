@@ -1,0 +1,223 @@
+//! What `orrery throughput set` is asked to change.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args};
+use serde_json::Value;
+
+use super::file;
+use base::{
+    proto::throughput::{Budgets, Container, Database, Limit},
+    rate_limit::{DEFAULT_CONTAINER, DEFAULT_DATABASE},
+    size,
+    tool::failure::{Failure, failed},
+};
+
+/// Rates are request units a second, for the whole cluster; 0 removes one.
+#[derive(Clone, Debug, Default, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true))]
+#[command(group = ArgGroup::new("bound").multiple(true))]
+pub(crate) struct Flags {
+    /// The container's database [default: EtcdDB].
+    #[arg(long, short = 'd', alias = "database-name")]
+    database: Option<String>,
+    /// The container [default: EtcdData, which has all requests that no other has].
+    #[arg(long, short = 'n', alias = "name")]
+    container: Option<String>,
+    /// A provisioned budget: 400 or more, in steps of 100.
+    #[arg(long, group = "change", value_name = "RATE", conflicts_with = "max_throughput")]
+    throughput: Option<u32>,
+    /// An autoscale budget: 1000 or more, in steps of 1000.
+    #[arg(long, group = "change", value_name = "RATE")]
+    max_throughput: Option<u32>,
+    /// The container's weight in the pool of its database, which it draws on above its budget.
+    #[arg(long, group = "change", value_name = "WEIGHT")]
+    share: Option<u32>,
+    /// The users whose requests are the container's; "" for none.
+    #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
+    users: Option<Vec<String>>,
+    /// The same for the common names of client certificates.
+    #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
+    certificates: Option<Vec<String>>,
+    /// The same for the beginnings of keys.
+    #[arg(long, group = "change", value_delimiter = ',')]
+    prefixes: Option<Vec<String>>,
+    /// Remove the container.
+    #[arg(long, group = "change")]
+    #[arg(conflicts_with_all = ["throughput", "max_throughput", "share", "users", "certificates", "prefixes"])]
+    remove: bool,
+    /// The pool of the database.
+    #[arg(long, group = "change", value_name = "RATE")]
+    pool: Option<u32>,
+    /// The prefix that --max-keys and --max-bytes are about.
+    #[arg(long, value_name = "PREFIX", requires = "bound")]
+    limit: Option<String>,
+    /// Keys that may have that prefix.
+    #[arg(long, groups = ["change", "bound"], value_name = "COUNT", requires = "limit")]
+    max_keys: Option<u64>,
+    /// Bytes of those keys and their values, without history: 1000, 500MB, 2GiB.
+    #[arg(long, groups = ["change", "bound"], value_name = "SIZE", requires = "limit")]
+    #[arg(value_parser = size::parse)]
+    max_bytes: Option<u64>,
+    /// Let all requests pass, and count those that would have waited.
+    #[arg(long, group = "change", num_args = 0..=1, default_missing_value = "true")]
+    observe: Option<bool>,
+    /// Users and common names that never wait [default: root, kube-etcd-healthcheck-client].
+    #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
+    admins: Option<Vec<String>>,
+    /// Up to this rate a tenant's heartbeats and elections never wait [default: 200000 for the
+    /// renewals of nodes; for others a quarter of its budget, and 500 at least].
+    #[arg(long, group = "change", value_name = "RATE")]
+    heartbeats: Option<u32>,
+    /// First replace everything by this file: JSON, as `show -w json` has it; - for standard input.
+    #[arg(long, short = 'f', group = "change")]
+    file: Option<PathBuf>,
+}
+
+/// A change that can be made to whatever budgets are in force.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Change {
+    replaced: Option<Budgets>,
+    flags: Flags,
+}
+
+impl Flags {
+    pub(super) fn read(self) -> Result<Change, Failure> {
+        Ok(Change { replaced: self.file.as_deref().map(file::read).transpose()?, flags: self })
+    }
+
+    fn change_container(&self, budgets: &mut Budgets) -> Result<(), Failure> {
+        let database =
+            self.database.clone().filter(|it| it != DEFAULT_DATABASE).unwrap_or_default();
+        let name = self.container.clone().unwrap_or_else(|| DEFAULT_CONTAINER.to_owned());
+        let new = Container { database, name, ..Container::default() };
+        let at = budgets.containers.iter().position(|it| it.full_name() == new.full_name());
+        if self.remove {
+            let at =
+                at.ok_or_else(|| failed(format!("there is no container {}", new.full_name())))?;
+            budgets.containers.remove(at);
+            return Ok(());
+        }
+        let lists = [&self.users, &self.certificates, &self.prefixes];
+        let rates = [self.throughput, self.max_throughput, self.share];
+        if lists.iter().all(|it| it.is_none()) && rates.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        let container = entry(&mut budgets.containers, at, new);
+        if self.throughput.or(self.max_throughput).is_some() {
+            container.throughput = self.throughput.unwrap_or(0);
+            container.max_throughput = self.max_throughput.unwrap_or(0);
+        }
+        container.share = self.share.unwrap_or(container.share);
+        replace(&mut container.users, &self.users);
+        replace(&mut container.certificates, &self.certificates);
+        replace(&mut container.prefixes, &self.prefixes);
+        Ok(())
+    }
+}
+
+impl Change {
+    /// A number is the provisioned budget of the default container; an object replaces everything.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub(crate) fn of_json(json: &Value) -> Result<Change, String> {
+        let change = match json.as_u64().and_then(|rate| u32::try_from(rate).ok()) {
+            Some(rate) => Change {
+                replaced: None,
+                flags: Flags { throughput: Some(rate), ..Flags::default() },
+            },
+            None => Change { replaced: Some(file::of_json(json)?), flags: Flags::default() },
+        };
+        change.of(Budgets::default()).map_err(|failure| failure.message)?;
+        Ok(change)
+    }
+
+    /// The budgets after it.
+    pub(super) fn of(&self, before: Budgets) -> Result<Budgets, Failure> {
+        let (flags, mut budgets) = (&self.flags, self.replaced.clone().unwrap_or(before));
+        flags.change_container(&mut budgets)?;
+        if let Some(pool) = flags.pool {
+            let name = flags.database.clone().unwrap_or_else(|| DEFAULT_DATABASE.to_owned());
+            let at = budgets.databases.iter().position(|it| it.name == name);
+            entry(&mut budgets.databases, at, Database { name, pool }).pool = pool;
+        }
+        if let Some(prefix) = flags.limit.clone() {
+            let at = budgets.limits.iter().position(|it| it.prefix == prefix);
+            let limit = entry(&mut budgets.limits, at, Limit { prefix, keys: 0, bytes: 0 });
+            limit.keys = flags.max_keys.unwrap_or(limit.keys);
+            limit.bytes = flags.max_bytes.unwrap_or(limit.bytes);
+        }
+        budgets.observe = flags.observe.unwrap_or(budgets.observe);
+        budgets.heartbeats = flags.heartbeats.unwrap_or(budgets.heartbeats);
+        replace(&mut budgets.admins, &flags.admins);
+        // What says nothing must not keep requests priced.
+        budgets.databases.retain(|it| it.pool > 0);
+        budgets.limits.retain(|it| it.keys > 0 || it.bytes > 0);
+        budgets.containers.retain(|it| {
+            *it != Container { name: DEFAULT_CONTAINER.to_owned(), ..Default::default() }
+        });
+        let source =
+            flags.file.as_ref().map(|it| format!("{}: ", it.display())).unwrap_or_default();
+        budgets.check().map_err(|invalid| failed(format!("{source}{invalid}")))?;
+        Ok(budgets)
+    }
+}
+
+/// The one at a position, or else a new one.
+fn entry<T>(list: &mut Vec<T>, at: Option<usize>, new: T) -> &mut T {
+    let at = at.unwrap_or_else(|| {
+        list.push(new);
+        list.len() - 1
+    });
+    &mut list[at]
+}
+
+fn replace(list: &mut Vec<String>, given: &Option<Vec<String>>) {
+    if let Some(given) = given {
+        *list =
+            given.iter().map(|name| name.trim().to_owned()).filter(|it| !it.is_empty()).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        flags: Flags,
+    }
+
+    fn after(lines: &[&str]) -> Result<Budgets, String> {
+        lines.iter().try_fold(Budgets::default(), |budgets, line| {
+            let Line { flags } = Line::try_parse_from(format!("set {line}").split(' ')).unwrap();
+            flags.read().and_then(|change| change.of(budgets)).map_err(|failure| failure.message)
+        })
+    }
+
+    #[test]
+    fn what_is_not_named_stays_and_what_is_taken_back_leaves_nothing() {
+        let shop = "-n shop --users a,b --throughput 400";
+        let changed = after(&[shop, "-n shop --max-throughput 2000"]).unwrap().containers.remove(0);
+        assert_eq!((changed.users.len(), changed.throughput, changed.max_throughput), (2, 0, 2000));
+        let set = [
+            shop,
+            "--throughput 500 --pool 400 --observe",
+            "--limit /a --max-keys 1 --max-bytes 9",
+        ];
+        let unset = [
+            "-n shop --remove",
+            "--throughput 0 --pool 0 --observe=false",
+            "--limit /a --max-keys 0 --max-bytes 0",
+        ];
+        assert_eq!(after(&[set, unset].concat()), Ok(Budgets::default()));
+        assert_eq!(
+            after(&["-n gone --remove"]),
+            Err("there is no container EtcdDB/gone".to_owned())
+        );
+    }
+}

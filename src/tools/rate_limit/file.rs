@@ -1,0 +1,169 @@
+//! The file of `orrery throughput set --file`. All of it counts, or it is refused with the line and
+//! the field.
+
+use std::path::Path;
+
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+use serde_json::Value;
+
+use base::{
+    proto::throughput::Budgets,
+    small_file, text_encoding,
+    tool::{
+        failure::{Failure, failed},
+        plain,
+    },
+};
+
+/// JSON values in a file, at most: `show` prints some 200 for each of up to 1,000 tenants. Parsed
+/// values take far more memory than their text.
+const VALUES_MAX: usize = 300_000;
+
+/// Characters that are kept at each end of a message that quotes the file.
+const QUOTED_MAX: usize = 200;
+
+/// The whole output of `show -w json`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Shown {
+    budgets: Budgets,
+    #[serde(default, rename = "tenants")]
+    _tenants: IgnoredAny,
+    #[serde(default, rename = "stored")]
+    _stored: IgnoredAny,
+    #[serde(default, rename = "silentMembers")]
+    _silent: IgnoredAny,
+}
+
+/// `-` is standard input.
+///
+/// # Errors
+/// Names the file, and what is wrong with it.
+pub(super) fn read(path: &Path) -> Result<Budgets, Failure> {
+    let bytes = match path == Path::new("-") {
+        true => small_file::read_from(std::io::stdin()),
+        false => small_file::read(path),
+    };
+    let budgets = bytes.map_err(|it| plain(&it)).and_then(|it| parse(&text_encoding::decode(&it)?));
+    budgets.map_err(|why| failed(format!("{}: {}", path.display(), shortened(why))))
+}
+
+fn parse(text: &str) -> Result<Budgets, String> {
+    if text.matches([',', '{', '[']).nth(VALUES_MAX).is_some() {
+        return Err("the file is too large: each list may have 1000 entries".to_owned());
+    }
+    let json: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    check_objects(json.get("budgets").unwrap_or(&json))?;
+    // From the text again: a `Value` has no lines, and keeps only the last of two equal names.
+    let budgets = match json.get("budgets") {
+        Some(_) => typed::<Shown>(text)?.budgets,
+        None => typed(text)?,
+    };
+    Ok(trimmed(budgets))
+}
+
+/// The same for a part of another file.
+pub(super) fn of_json(json: &Value) -> Result<Budgets, String> {
+    check_objects(json)?;
+    serde_path_to_error::deserialize(json).map(trimmed).map_err(|it| shortened(it.to_string()))
+}
+
+/// Refuses an API model that has a field of its budgets twice. [`of_json`] finds all other faults.
+pub(crate) fn check_duplicates(model: &str) -> serde_json::Result<()> {
+    #[derive(Deserialize)]
+    struct Level {
+        #[serde(rename = "properties", alias = "databaseAccount")]
+        _below: Option<Box<Level>>,
+        #[serde(rename = "throughput")]
+        _budgets: Option<Budgets>,
+    }
+    let is_of_budgets =
+        |why: &str| why.starts_with("duplicate field") && !why.contains("`properties`");
+    match serde_json::from_str::<Level>(model) {
+        Err(error) if is_of_budgets(&error.to_string()) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn typed<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let mut json = serde_json::Deserializer::from_str(text);
+    serde_path_to_error::deserialize(&mut json).map_err(|error| error.to_string())
+}
+
+/// serde would take a list for the fields of an object, in their order.
+fn check_objects(budgets: &Value) -> Result<(), String> {
+    if !budgets.is_object() {
+        return Err(r#"expected an object such as {"containers": [...]}"#.to_owned());
+    }
+    for list in ["databases", "containers", "limits"] {
+        if let Some(at) =
+            budgets[list].as_array().and_then(|it| it.iter().position(Value::is_array))
+        {
+            return Err(format!("{list}[{at}]: expected an object"));
+        }
+    }
+    Ok(())
+}
+
+/// Removes spaces around names, and warns of entries that have no effect.
+fn trimmed(mut budgets: Budgets) -> Budgets {
+    let names = budgets.containers.iter_mut().flat_map(|it| [&mut it.users, &mut it.certificates]);
+    for name in names.chain([&mut budgets.admins]).flatten() {
+        *name = name.trim().to_owned();
+    }
+    if let Some(at) = budgets.limits.iter().position(|it| it.keys == 0 && it.bytes == 0) {
+        eprintln!("Warning: limits[{at}] has neither keys nor bytes, so it limits nothing.");
+    }
+    if let Some(at) = budgets.databases.iter().position(|it| it.pool == 0) {
+        eprintln!("Warning: databases[{at}] has no pool, so it has no effect.");
+    }
+    budgets
+}
+
+fn shortened(message: String) -> String {
+    let head = message.char_indices().nth(QUOTED_MAX);
+    match head.zip(message.char_indices().nth_back(QUOTED_MAX)) {
+        Some(((head, _), (tail, _))) if head < tail => {
+            format!("{}…{}", &message[..head], &message[tail..])
+        }
+        Some(_) | None => message,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_would_be_ignored_is_refused_with_its_place() {
+        for (text, words) in [
+            ("{\"limits\": [],\n\"limits\": []}", "duplicate field `limits` at line 2"),
+            (r#"{"budgets": {}, "containers": []}"#, "unknown field `containers`"),
+            (r#"{"budgets": []}"#, "expected an object"),
+            ("[]", "expected an object"),
+            ("{} {}", "trailing characters at line 1"),
+            (r#"{"limits": [[]]}"#, "limits[0]: expected an object"),
+            (r#"{"containers": [{}, {"throughput": null}]}"#, "containers[1].throughput: invalid"),
+            (r#"{"limits": [{"bytes": "much"}]}"#, "limits[0].bytes: expected a size"),
+            (&format!("[{}]", "0,".repeat(VALUES_MAX)), "too large"),
+        ] {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(words), "{error}");
+        }
+        let model =
+            r#"{"properties": {"databaseAccount": {"throughput": {"limits": [], "limits": []}}}}"#;
+        assert!(check_duplicates(model).is_err());
+        assert!(shortened("é".repeat(1 << 20)).len() < 1000);
+    }
+
+    #[test]
+    fn the_output_of_show_is_read_and_so_are_sizes_with_units() {
+        let text = r#"{"budgets": {"admins": [" a "], "limits": [{"prefix": "p", "bytes": "2kB"}]},
+            "tenants": [{}], "stored": [], "silentMembers": []}"#;
+        let budgets = parse(text).unwrap();
+        assert_eq!((budgets.admins[0].as_str(), budgets.limits[0].bytes), ("a", 2000));
+    }
+}

@@ -1,0 +1,172 @@
+//! Budgets and their use, for people and for programs.
+
+use indicatif::{HumanBytes, HumanCount};
+use serde_json::{Value, json};
+
+use base::{
+    proto::throughput::{
+        Budgets, Container, Limit, MinuteOfUsage, TenantUsage, ThroughputResponse,
+    },
+    rate_limit::{SYSTEM_DATABASE, cost::Units},
+    tool::table::{Column, table},
+};
+
+const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
+/// Users, certificates and prefixes of one tenant in the table; JSON has all.
+const NAMES_SHOWN: usize = 10;
+
+/// Bars for an hour, and the minutes of each.
+const BAR_COUNT: usize = 20;
+const BAR_MINUTES: usize = 3;
+
+pub(super) fn json(shown: &ThroughputResponse) -> String {
+    let minute = |it: &MinuteOfUsage| json!({ "requestUnits": Units(it.hundredths).get(), "requests": it.requests, "throttled": it.throttled });
+    let tenant = |it: &TenantUsage| {
+        let minutes: Value = it.minutes.iter().map(minute).collect();
+        json!({ "name": it.name, "rate": it.rate.round(), "minutes": minutes })
+    };
+    let all = json!({
+        "budgets": budgets(shown),
+        "tenants": shown.tenants.iter().map(tenant).collect::<Value>(),
+        "stored": shown.stored,
+        "silentMembers": shown.silent,
+    });
+    format!("{all:#}\n")
+}
+
+pub(super) fn tables(shown: &ThroughputResponse) -> String {
+    let (budgets, left, right) = (budgets(shown), Column::left, Column::right);
+    if !budgets.is_on() {
+        return "There are no budgets. `orrery throughput set --observe` begins to count.\n"
+            .to_owned();
+    }
+    let waited = if budgets.observe { "WOULD WAIT" } else { "WAITED" };
+    let columns = [
+        left("TENANT"),
+        left("FOR"),
+        left("BUDGET"),
+        right("RU/S"),
+        left("LAST HOUR"),
+        right("RU"),
+        right(waited),
+    ];
+    // A member may not have taken up a container that was set just now.
+    let unused = budgets
+        .containers
+        .iter()
+        .map(|it| TenantUsage { name: it.full_name(), ..Default::default() });
+    let unused = unused.filter(|it| shown.tenants.iter().all(|used| used.name != it.name));
+    let tenants = shown.tenants.iter().cloned().chain(unused);
+    let mut parts = vec![table(columns, tenants.map(|usage| tenant(&budgets, &usage)))];
+    if !budgets.limits.is_empty() {
+        let rows = budgets.limits.iter().map(|it| limit(it, &shown.stored));
+        parts.push(table([left("PREFIX"), right("KEYS"), right("BYTES")], rows));
+    }
+    let pools = budgets
+        .databases
+        .iter()
+        .map(|it| format!("The pool of {} has {} RU/s.\n", it.name, it.pool));
+    let silent = shown
+        .silent
+        .iter()
+        .map(|name| format!("Member {name} has not answered; its use is missing.\n"));
+    let observed = budgets.observe.then(|| "Only observing: all requests pass.\n".to_owned());
+    parts.extend(
+        Some(pools.chain(silent).chain(observed).collect::<String>()).filter(|it| !it.is_empty()),
+    );
+    parts.join("\n")
+}
+
+fn budgets(shown: &ThroughputResponse) -> Budgets {
+    shown.in_force.as_ref().and_then(|it| it.budgets.clone()).unwrap_or_default()
+}
+
+fn tenant(budgets: &Budgets, usage: &TenantUsage) -> [String; 7] {
+    let container = budgets.containers.iter().find(|it| it.full_name() == usage.name);
+    let (whose, budget) = match (container, usage.name.split_once('/')) {
+        (Some(container), _) => (whose(container), budget(container)),
+        (None, Some((SYSTEM_DATABASE, "admins"))) => {
+            (budgets.admins().join(", "), "none".to_owned())
+        }
+        (None, Some((SYSTEM_DATABASE, _))) => {
+            ("nodes, leaders, locks".to_owned(), budgets.heartbeats().to_string())
+        }
+        (None, _) => ("all others".to_owned(), "none".to_owned()),
+    };
+    let sum = |of: fn(&MinuteOfUsage) -> u64| usage.minutes.iter().map(of).sum::<u64>();
+    let waited = 100.0 * sum(|it| it.throttled) as f64
+        / sum(|it| it.requests).max(sum(|it| it.throttled)).max(1) as f64;
+    [
+        usage.name.clone(),
+        whose,
+        budget,
+        format!("{:.0}", usage.rate),
+        bars(&usage.minutes),
+        HumanCount(sum(|it| it.hundredths) / 100).to_string(),
+        format!("{waited:.1} %"),
+    ]
+}
+
+fn whose(container: &Container) -> String {
+    let kinds =
+        [("user ", &container.users), ("CN=", &container.certificates), ("", &container.prefixes)];
+    let named = kinds
+        .into_iter()
+        .flat_map(|(kind, names)| names.iter().map(move |it| format!("{kind}{it}")));
+    let all: Vec<String> =
+        named.chain(container.is_default().then(|| "all others".to_owned())).collect();
+    match all.split_at_checked(NAMES_SHOWN) {
+        Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
+        Some(_) | None => all.join(", "),
+    }
+}
+
+fn budget(container: &Container) -> String {
+    let own = match (container.throughput, container.max_throughput) {
+        (0, 0) => None,
+        (0, most) => Some(format!("{} to {most}", most / 10)),
+        (rate, _) => Some(rate.to_string()),
+    };
+    let share = (container.share > 0).then(|| format!("share {}", container.share));
+    let parts: Vec<String> = own.into_iter().chain(share).collect();
+    if parts.is_empty() { "none".to_owned() } else { parts.join(" + ") }
+}
+
+/// Oldest first, against the tenant's own busiest stretch.
+fn bars(minutes: &[MinuteOfUsage]) -> String {
+    let mut sums: Vec<u64> =
+        minutes.chunks(BAR_MINUTES).map(|some| some.iter().map(|it| it.hundredths).sum()).collect();
+    sums.resize(BAR_COUNT, 0);
+    let most = sums.iter().copied().max().unwrap_or(0);
+    let bar = |sum: &u64| match *sum {
+        0 => '·',
+        sum => BARS[((sum - 1) * BARS.len() as u64 / most) as usize],
+    };
+    sums.iter().rev().map(bar).collect()
+}
+
+fn limit(limit: &Limit, stored: &[Limit]) -> [String; 3] {
+    let stored = stored.iter().find(|it| it.prefix == limit.prefix);
+    let of = |part: fn(&Limit) -> u64, text: fn(u64) -> String| {
+        let stored = stored.map_or("?".to_owned(), |it| text(part(it)));
+        if part(limit) == 0 { stored } else { format!("{stored} of {}", text(part(limit))) }
+    };
+    [
+        limit.prefix.clone(),
+        of(|it| it.keys, |keys| HumanCount(keys).to_string()),
+        of(|it| it.bytes, |bytes| HumanBytes(bytes).to_string()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_hour_is_drawn_with_the_newest_minutes_last() {
+        let minute = |hundredths| MinuteOfUsage { hundredths, ..MinuteOfUsage::default() };
+        let minutes = [400, 400, 0, 0, 0, 0, 400, 0, 0, 1].map(minute);
+        assert_eq!(bars(&minutes), "················▁▄·█");
+    }
+}

@@ -1,0 +1,316 @@
+//! A run in one picture, for a page that has no room for more: which requests from each region were
+//! answered, which late, and which failed, with what was broken behind them.
+
+use std::fmt::Write as _;
+
+use orrery_plot::{
+    Unit,
+    markup::{escape, grouped, shorten},
+};
+
+use super::{
+    probe::{Act, Probe},
+    run::{Fault, History},
+    stats::NANOS,
+    summary::Summary,
+};
+use base::types::Level;
+
+/// It has its own background, so that it can be read wherever it is shown.
+const STYLE: &str = include_str!("diagram.css");
+
+const ROW: f64 = 13.0;
+/// From one row to the next, and from one region to the next besides.
+const STEP: f64 = 16.0;
+const BETWEEN: f64 = 7.0;
+/// For the names of faults.
+const TOP: f64 = 34.0;
+/// For the axis; the legend comes below it.
+const AXIS: f64 = 26.0;
+/// Of a line of text.
+const LINE: f64 = 18.0;
+/// Left and right of everything.
+const MARGIN: f64 = 16.0;
+/// Width of a letter, on average.
+const LETTER: f64 = 6.6;
+
+/// How many windows a row has.
+const WINDOWS: f64 = 170.0;
+
+/// With more faults than this, none is named.
+const NAMED: usize = 6;
+
+/// An answer that took longer is one that people notice.
+const LATE: u64 = NANOS;
+
+/// The rows of each region; one without requests is left out.
+const ROWS: [(Act, &str); 2] = [(Act::Write, "writes"), (Act::Read(Level::Prefix), "reads")];
+
+/// For which screens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Width {
+    Broad,
+    /// Of phones.
+    Narrow,
+}
+
+/// Where things are, in pixels.
+struct Layout {
+    width: f64,
+    /// Where time begins, right of the names, and ends.
+    left: f64,
+    right: f64,
+    /// Lines of text above the rows of a server.
+    heading: f64,
+    /// The longest run, in seconds.
+    end: f64,
+}
+
+/// How the requests of a window went, as shares of all.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Window {
+    late: f64,
+    failed: f64,
+    is_empty: bool,
+}
+
+impl Width {
+    fn layout(self, end: f64) -> Layout {
+        let (width, left, heading) = match self {
+            Width::Broad => (880.0, 176.0, 1.0),
+            Width::Narrow => (430.0, 146.0, 2.0),
+        };
+        Layout { width, left, right: width - MARGIN - 4.0, heading, end }
+    }
+}
+
+impl Layout {
+    fn x(&self, seconds: f64) -> f64 {
+        self.left + (seconds / self.end).clamp(0.0, 1.0) * (self.right - self.left)
+    }
+
+    /// Of all that is shown of a run.
+    fn height(&self, history: &History) -> f64 {
+        let region = rows(history).count() as f64 * STEP + BETWEEN;
+        self.heading * LINE + 20.0 + history.run.regions.len() as f64 * region
+    }
+}
+
+/// Runs under the same faults, one above the other.
+pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
+    let end = runs.iter().map(|(history, _)| history.run.seconds).fold(1.0, f64::max);
+    let layout = width.layout(end);
+    let bottom = TOP + runs.iter().map(|(history, _)| layout.height(history)).sum::<f64>();
+    let mut inside = String::new();
+    if let Some((history, _)) = runs.first() {
+        faults(&mut inside, &history.run.faults, &layout, bottom);
+    }
+    let mut top = TOP;
+    for (history, summary) in runs {
+        heading(&mut inside, summary, &layout, top);
+        let mut region_top = top + layout.heading * LINE + 12.0;
+        for place in 0..history.run.regions.len() {
+            region_top = region(&mut inside, history, place, &layout, region_top);
+        }
+        top += layout.height(history);
+    }
+    axis(&mut inside, &layout, bottom);
+    let height = legend(&mut inside, &layout, bottom + AXIS + LINE) + MARGIN;
+    let (width, title) = (layout.width, escape(&title(runs)));
+    format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"run\" viewBox=\"0 0 {width} {height}\" \
+         role=\"img\" aria-label=\"{title}\">\n<style>{STYLE}</style>\n<rect class=\"ground\" \
+         x=\"0.5\" y=\"0.5\" width=\"{}\" height=\"{}\" rx=\"8\"/>\n{inside}</svg>\n",
+        width - 1.0,
+        height - 1.0,
+    )
+}
+
+/// What is shown of each region.
+fn rows(history: &History) -> impl Iterator<Item = &'static (Act, &'static str)> {
+    ROWS.iter().filter(|(act, _)| history.run.acts.contains(act))
+}
+
+fn title(runs: &[(&History, &Summary)]) -> String {
+    let servers: Vec<&str> = runs.iter().map(|(history, _)| history.run.server.as_str()).collect();
+    let faults = runs.first().map(|(history, _)| history.run.faults.as_slice()).unwrap_or_default();
+    let happened = match faults {
+        [] => "nothing broken".to_owned(),
+        [fault] => fault.name(),
+        faults => format!("{} faults", faults.len()),
+    };
+    format!("Writes and reads from each region, {}; {happened}", servers.join(" and "))
+}
+
+fn faults(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
+    let mut free = layout.left;
+    for fault in faults {
+        let (from, to) = (layout.x(fault.from), layout.x(fault.until));
+        let name = fault.name();
+        let _ = writeln!(
+            svg,
+            "<rect class=\"fault\" x=\"{from:.1}\" y=\"{}\" width=\"{:.1}\" height=\"{:.1}\">\
+             <title>{}</title></rect>",
+            TOP - 8.0,
+            (to - from).max(1.0),
+            bottom - TOP + 8.0,
+            escape(&name),
+        );
+        let (middle, half) = (f64::midpoint(from, to), name.chars().count() as f64 * LETTER / 2.0);
+        // Only names for which there is room.
+        if faults.len() <= NAMED && middle - half >= free && middle + half <= layout.width {
+            let _ = writeln!(
+                svg,
+                "<text class=\"strong\" x=\"{middle:.1}\" y=\"{}\" text-anchor=\"middle\">{}</text>",
+                TOP - 14.0,
+                escape(&name)
+            );
+            free = middle + half + LETTER;
+        }
+    }
+}
+
+fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
+    let gaps = summary.gaps.iter().filter(|gaps| gaps.act == Act::Write);
+    let longest = gaps.map(|gaps| gaps.max).reduce(f64::max);
+    let longest = longest.map_or(String::new(), |longest| {
+        format!("longest time without a write: {} · ", Unit::Latency.show(longest))
+    });
+    let (server, lost) = (escape(&summary.run.server), grouped(summary.run.lost));
+    let _ = writeln!(
+        svg,
+        "<text class=\"server\" x=\"{MARGIN}\" y=\"{}\">{server}</text><text class=\"soft\" \
+         x=\"{}\" y=\"{}\" text-anchor=\"end\">{longest}writes lost: {lost}</text>",
+        top + 16.0,
+        layout.right,
+        top + 16.0 + (layout.heading - 1.0) * LINE,
+    );
+}
+
+/// Returns where the next one begins.
+fn region(svg: &mut String, history: &History, place: usize, layout: &Layout, mut top: f64) -> f64 {
+    let name = history.run.regions.get(place).map(|region| region.name.as_str());
+    let room = ((layout.left - 8.0 * LETTER - MARGIN) / LETTER) as usize;
+    let name = escape(&shorten(name.unwrap_or_default(), room));
+    let _ = writeln!(svg, "<text x=\"{MARGIN}\" y=\"{}\">{name}</text>", top + 10.5);
+    let length = history.run.seconds / WINDOWS;
+    for (act, label) in rows(history) {
+        let _ = writeln!(
+            svg,
+            "<text class=\"soft\" x=\"{}\" y=\"{}\" text-anchor=\"end\">{label}</text>",
+            layout.left - 8.0,
+            top + 10.5
+        );
+        let those = history.probes.iter().filter(|it| it.region == place && it.act == *act);
+        let windows = windows(those, length);
+        // Later ones are drawn over earlier ones.
+        let shares: [(&str, Share); 3] = [
+            ("done", |_| 1.0),
+            ("late", |window| window.late + window.failed),
+            ("failed", |window| window.failed),
+        ];
+        for (class, share) in shares {
+            let path = bars(&windows, share, length, layout, top + ROW);
+            if !path.is_empty() {
+                let _ = writeln!(svg, "<path class=\"{class}\" d=\"{path}\"/>");
+            }
+        }
+        top += STEP;
+    }
+    top + BETWEEN
+}
+
+/// How much of a window's bar is drawn.
+type Share = fn(&Window) -> f64;
+
+/// Windows that went alike are one bar.
+fn bars(windows: &[Window], share: Share, length: f64, layout: &Layout, bottom: f64) -> String {
+    let (mut path, mut from) = (String::new(), 0);
+    for run in windows.chunk_by(|one, other| one == other) {
+        let until = from + run.len();
+        let height = share(&run[0]) * ROW;
+        if height > 0.0 && !run[0].is_empty {
+            let at = |window: usize| layout.x(window as f64 * length);
+            let (left, right, top) = (at(from), at(until), bottom - height);
+            let _ = write!(path, "M{left:.1} {bottom}V{top:.1}H{right:.1}V{bottom}z");
+        }
+        from = until;
+    }
+    path
+}
+
+fn windows<'a>(probes: impl Iterator<Item = &'a Probe>, length: f64) -> Vec<Window> {
+    let mut counts = vec![(0u32, 0u32, 0u32); WINDOWS as usize];
+    for probe in probes {
+        let place = (probe.due as f64 / NANOS as f64 / length) as usize;
+        let Some((all, late, failed)) = counts.get_mut(place) else { continue };
+        *all += 1;
+        match probe.is_done() {
+            true => *late += u32::from(probe.took() > LATE),
+            false => *failed += 1,
+        }
+    }
+    let share = |(all, late, failed): (u32, u32, u32)| match all {
+        0 => Window { is_empty: true, ..Window::default() },
+        all => {
+            let of_all = |count: u32| f64::from(count) / f64::from(all);
+            Window { late: of_all(late), failed: of_all(failed), is_empty: false }
+        }
+    };
+    counts.into_iter().map(share).collect()
+}
+
+fn axis(svg: &mut String, layout: &Layout, bottom: f64) {
+    const STEPS: [f64; 10] = [1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0];
+    /// What a tick with its number needs.
+    const ROOM: f64 = 46.0;
+    let most = (layout.right - layout.left) / ROOM;
+    let step = STEPS.into_iter().find(|step| layout.end / step <= most);
+    let step = step.unwrap_or(layout.end / most);
+    let mut tick = 0.0;
+    while tick <= layout.end {
+        let x = layout.x(tick);
+        let shown = match step >= 60.0 {
+            true => format!("{:.0} min", tick / 60.0),
+            false => format!("{tick:.0} s"),
+        };
+        let _ = writeln!(
+            svg,
+            "<path class=\"tick\" d=\"M{x:.1} {bottom}v-4\"/><text class=\"soft\" x=\"{x:.1}\" \
+             y=\"{}\" text-anchor=\"middle\">{shown}</text>",
+            bottom + 14.0
+        );
+        tick += step;
+    }
+}
+
+/// Returns where it ends.
+fn legend(svg: &mut String, layout: &Layout, mut top: f64) -> f64 {
+    const SWATCH: f64 = 24.0;
+    let entries = [
+        ("done", "answered within 1 s"),
+        ("late", "later"),
+        ("failed", "failed, or not within 5 s"),
+    ];
+    let mut x = MARGIN;
+    for (class, name) in entries {
+        let width = SWATCH + name.chars().count() as f64 * LETTER;
+        if x + width > layout.width - MARGIN {
+            (x, top) = (MARGIN, top + LINE);
+        }
+        let _ = writeln!(
+            svg,
+            "<rect class=\"{class}\" x=\"{x:.1}\" y=\"{}\" width=\"18\" height=\"10\"/><text \
+             class=\"soft\" x=\"{:.1}\" y=\"{top}\">{name}</text>",
+            top - 9.0,
+            x + SWATCH
+        );
+        x += width + 18.0;
+    }
+    let note = "reads: level prefix, which etcd calls serializable";
+    if x + note.len() as f64 * LETTER > layout.width - MARGIN {
+        (x, top) = (MARGIN, top + LINE);
+    }
+    let _ = writeln!(svg, "<text class=\"soft\" x=\"{x:.1}\" y=\"{top}\">{note}</text>");
+    top
+}
