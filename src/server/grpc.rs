@@ -1,7 +1,8 @@
-//! etcd's gRPC services over the handles of a node.
+//! etcd's gRPC services, implemented on top of a [`Node`].
 //!
-//! Each handler checks the request, has it admitted, carries it out, and fills in the header.
-//! What holds for all calls is in [`gate`]; only [`status`] knows how an error looks on the wire.
+//! Each handler validates the request, passes admission, executes it, and fills in the header.
+//! Checks common to all RPCs are in [`interceptor`]. Only [`status`] maps errors to their wire
+//! form.
 
 mod admin;
 mod admission;
@@ -84,22 +85,22 @@ use base::proto::{
     v3lockpb::lock_server::LockServer,
 };
 
-/// The ways to the services.
+/// The entry points to the gRPC services.
 #[derive(Clone)]
 pub struct Ways {
-    /// For all calls.
+    /// Handles any RPC.
     pub router: axum::Router,
-    /// To be offered each call first.
+    /// Tried before `router`.
     pub short: Option<ShortWay>,
 }
 
 impl Ways {
-    /// Records the traces of calls whose callers record them, and of `rate` in a million others.
+    /// Traces the RPCs that their callers sample, plus `rate` per million of the rest.
     pub fn traced(self, rate: u32) -> Ways {
         Ways { router: trace::traced(self.router, rate), short: None }
     }
 
-    /// The same for a listener with a default of its own.
+    /// Sets a per-listener default consistency level.
     pub fn with_default(self, default: ListenerDefault) -> Ways {
         let short = self.short.map(|short| short.with_default(default));
         Ways { router: self.router.layer(axum::Extension(default)), short }
@@ -112,7 +113,7 @@ impl From<axum::Router> for Ways {
     }
 }
 
-/// All services, behind the gate. Cancel `stopping` to end the streams.
+/// Builds all services and their middleware. Cancelling `stopping` closes open streams.
 pub fn ways(
     node: &Node,
     defaults: Defaults,
@@ -176,8 +177,8 @@ pub fn ways(
     Ways { router: gated(routes, gate.clone()), short: Some(ShortWay::new(gate, kv)) }
 }
 
-/// Cancelled with `stopping`, or once this member's keys are known to differ from the majority's:
-/// open streams end then, too.
+/// Returns a token that is cancelled with `stopping`, or once this member's keys are known to
+/// differ from the majority's, so that open streams close then too.
 fn until_outvoted(
     node: &Node,
     stopping: &CancellationToken,

@@ -1,5 +1,5 @@
-//! One port for everything that clients need: gRPC over HTTP/2, and pages for people, probes and
-//! Prometheus over HTTP/1.1 or HTTP/2, with or without TLS.
+//! The client listener. One port serves gRPC over HTTP/2, and the web UI, health probes and metrics
+//! over HTTP/1.1 or HTTP/2, with or without TLS.
 
 mod access;
 mod authority;
@@ -44,17 +44,17 @@ use crate::{
     node::{Node, VersionPage},
 };
 
-/// What flags say about the pages of a client URL.
+/// Options for the HTTP routes of a client URL.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub access: Access,
     pub debug: Debug,
-    /// The largest call of the JSON gateway, in bytes; `None` if the gateway is not served.
+    /// The JSON gateway's request size limit in bytes. `None` disables the gateway.
     pub gateway_message_bytes_max: Option<usize>,
 }
 
-/// The pages of a client URL, and the JSON gateway over `grpc`, the services of
-/// [`crate::grpc::ways`].
+/// Builds the HTTP routes of a client URL, including the JSON gateway to `grpc`, the router from
+/// [`crate::grpc::build_routes`].
 pub fn router(node: &Node, grpc: &Router, metrics: Arc<Metrics>, options: Options) -> Router {
     let status = node.status.clone();
     let pages = metrics_router(node, metrics)
@@ -66,13 +66,13 @@ pub fn router(node: &Node, grpc: &Router, metrics: Arc<Metrics>, options: Option
         return options.access.guard(pages, Arc::new(|| false));
     };
     let credentials = node.credentials.clone();
-    // If this can't be read, the names are refused; the call itself would fail for the same reason.
+    // Fail closed if the auth state cannot be read. The RPC itself would fail too.
     let refuses_names = move || credentials.is_enabled().unwrap_or(true);
     let pages = pages.merge(gateway::router(grpc.clone(), bytes));
     options.access.guard(pages, Arc::new(refuses_names))
 }
 
-/// What a URL that serves only gRPC answers to everything else.
+/// Returns the HTTP routes of a gRPC-only URL: 404 for everything.
 pub fn no_pages() -> Router {
     Router::new().fallback(not_found)
 }
@@ -81,7 +81,7 @@ async fn not_found() -> Response {
     text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned())
 }
 
-/// What a `--listen-metrics-urls` URL serves: health and metrics.
+/// Returns the routes of a `--listen-metrics-urls` URL: health and metrics.
 pub fn metrics_router(node: &Node, metrics: Arc<Metrics>) -> Router {
     health::pages(health::checker(node), metrics.health()).merge(metrics::page(node, metrics))
 }
@@ -91,7 +91,7 @@ fn version_page(versions: impl Fn() -> Versions + Clone + Send + Sync + 'static)
     pages(Router::new().route("/version", any(page)))
 }
 
-/// Pages answer only GET; even HEAD is refused, as in etcd.
+/// Restricts `router` to GET. As in etcd, even HEAD is rejected.
 fn pages(router: Router) -> Router {
     router.route_layer(middleware::from_fn(get_only))
 }
@@ -105,7 +105,7 @@ async fn get_only(request: Request, next: Next) -> Response {
     refusal
 }
 
-/// Plain text that no browser mistakes for anything else.
+/// Builds a plain text response with content sniffing disabled.
 fn text(status: StatusCode, text: String) -> Response {
     let mut response = (status, text).into_response();
     let nosniff = HeaderValue::from_static("nosniff");

@@ -1,4 +1,4 @@
-//! The Care service.
+//! The `orrery.Care` admin service: member and backup status, point-in-time lookup and key history.
 
 use tonic::{Request, Response, Status, async_trait};
 

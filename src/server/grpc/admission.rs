@@ -1,4 +1,4 @@
-//! Takes a call through [`Admission`], measures its work, and tells the client its price.
+//! Runs an RPC through [`Admission`], measures its work, and reports its cost to the client.
 
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, metadata::MetadataMap};
@@ -9,22 +9,22 @@ use crate::{
 };
 use base::rate_limit::cost::{Item, Units};
 
-/// Cosmos DB's header.
+/// The response header for the cost, named as in Cosmos DB.
 const CHARGE: &str = "x-ms-request-charge";
 
-/// Admission for the calls of this member's services.
+/// Admission control for gRPC handlers.
 #[derive(Clone)]
 pub(crate) struct CallAdmission {
     pub(crate) admission: Admission,
-    /// Ends the requests that wait for a budget, which a stop would otherwise wait for.
+    /// Aborts throttled requests, which would otherwise delay shutdown.
     pub(crate) stopping: CancellationToken,
 }
 
 impl CallAdmission {
-    /// `validity` depends on the request alone, so anybody may be told.
+    /// Admits `request`. `validity` depends only on the request, so any caller may see its error.
     ///
     /// # Errors
-    /// The request is invalid or not admitted, or the member stops.
+    /// Fails if the request is invalid or denied, or the member is stopping.
     pub(crate) async fn admit(
         &self,
         request: &Request<impl Admissible>,
@@ -51,8 +51,9 @@ impl CallAdmission {
     }
 }
 
-/// Runs an admitted call, and pays for it if it is priced. `items` gives the list price of a
-/// success. The price is in the response's metadata, and as [`Units`] in its extensions.
+/// Runs an admitted RPC, and charges for it if rate limiting is enabled. `items` computes the
+/// nominal cost of a success. The cost is added to the response metadata, and as [`Units`] to its
+/// extensions.
 pub(crate) async fn charged<A, F: Future<Output = Result<Response<A>, Status>>>(
     mut permit: Permit,
     call: impl FnOnce(Permit) -> F,
@@ -68,7 +69,7 @@ pub(crate) async fn charged<A, F: Future<Output = Result<Response<A>, Status>>>(
     outcome
 }
 
-/// Puts a price into the metadata of a response.
+/// Adds the cost header to `metadata`.
 pub(crate) fn tell(price: Units, metadata: &mut MetadataMap) {
-    metadata.insert(CHARGE, price.to_string().parse().expect("a number is a value"));
+    metadata.insert(CHARGE, price.to_string().parse().expect("a number is valid metadata"));
 }

@@ -1,5 +1,5 @@
-//! The KV service as clients get it, by gRPC, the fast path, the gateway, locks and elections: each
-//! request is admitted, carried out, and paid for.
+//! The outer layer of the KV service, which admits, executes and charges each request. Shared by
+//! the gRPC router, the fast path, the gateway, locks and elections.
 
 use std::sync::Arc;
 
@@ -40,7 +40,8 @@ impl Kv for AdmittedKv {
 
     async fn range(&self, request: Request<RangeRequest>) -> Outcome<RangeResponse> {
         let permit = self.calls.admit(&request, Ok(())).await?;
-        // The frequent calls box their priced path: a call's whole future is copied at its start.
+        // Hot RPCs box their rate-limited path, because the whole future is copied when an RPC
+        // starts.
         if permit.charge.is_none() {
             return self.kv.range(request).await;
         }
@@ -50,8 +51,8 @@ impl Kv for AdmittedKv {
         Box::pin(charged(permit, |_| self.kv.range(request), items)).await
     }
 
-    /// Each message is paid for before the next is read. The headers are gone before the price is
-    /// known, so that is in the trailers.
+    /// Charges each message before reading the next. The total cost is not known when the headers
+    /// are sent, so it goes in the trailers.
     async fn range_stream(&self, request: Request<RangeRequest>) -> Outcome<Messages> {
         let permit = self.calls.admit(&request, Ok(())).await?;
         let (range, call) = (request.get_ref().clone(), self.kv.kv.range_stream(request));
@@ -113,14 +114,14 @@ impl Kv for AdmittedKv {
 }
 
 impl AdmittedKv {
-    /// The first half of [`Kv::txn`], during which nothing happens.
+    /// The admission phase of [`Kv::txn`]. Has no effect on the store.
     pub(crate) async fn admit_txn(&self, request: &Request<TxnRequest>) -> Result<Permit, Status> {
         let (txn, settings) = (request.get_ref(), &self.kv.settings);
         let size = |()| if is_read_only(txn) { Ok(()) } else { validate::size(txn, settings) };
         self.calls.admit(request, validate::txn(txn, settings).and_then(size)).await
     }
 
-    /// The second half.
+    /// The execution phase of [`Kv::txn`].
     pub(crate) async fn run_txn(
         &self,
         permit: Permit,
@@ -144,13 +145,13 @@ impl AdmittedKv {
     }
 }
 
-/// Whether a command may cost far more than its advance. It is applied even if its client goes
-/// away, so somebody must stay to pay.
+/// Returns whether a command may cost far more than its advance. It is applied even if the client
+/// disconnects, so settlement must survive cancellation.
 fn must_settle(permit: &Permit, command: &impl Priced) -> bool {
     permit.charge.is_some() && !command.is_short()
 }
 
-/// Keeps a request for its list price, if it has one.
+/// Returns a function that computes the nominal cost. Clones the request only if it is charged.
 fn priced<Q: Clone, A>(
     permit: &Permit,
     request: &Request<Q>,
@@ -160,13 +161,13 @@ fn priced<Q: Clone, A>(
     move |response| kept.map(|request| items(&request, response)).unwrap_or_default()
 }
 
-/// The keys that the range at a position of a long response gets only on its way out.
+/// Returns the cost of the keys of range `pos` that are read only while the response is sent.
 fn lacking<A>(range: &RangeRequest, response: &Response<A>, at: usize) -> Item {
     let (keys, bytes) = large_response::missing_with_bytes(response, at);
     Item::new(&range.key, &range.range_end, cost::listed(range.serializable, keys, bytes))
 }
 
-/// A RangeStream under way.
+/// A RangeStream that is charged message by message.
 struct PaidStream {
     messages: Messages,
     charge: Box<Charge>,
@@ -175,7 +176,7 @@ struct PaidStream {
 }
 
 impl PaidStream {
-    /// The next message, and the stream unless that was its end.
+    /// Returns the next message, and the stream unless it has ended.
     async fn next(mut self) -> (Result<RangeStreamResponse, Status>, Option<PaidStream>) {
         let Some(message) = self.charge.meter().around(self.messages.next()).await else {
             let mut trailers = MetadataMap::new();
@@ -185,14 +186,15 @@ impl PaidStream {
         let Ok(RangeStreamResponse { range_response: Some(part) }) = &message else {
             return (message, Some(self));
         };
-        // Only the last has a header.
+        // Only the last message has a header.
         if part.header.is_some() {
             self.paid += self.charge.pay(&[Item::of_range(&self.range, Some(part))]);
             return (message, Some(self));
         }
         let units = cost::keys(self.range.serializable, &part.kvs);
         self.paid += self.charge.pay(&[Item::new(&self.range.key, &self.range.range_end, units)]);
-        // A task, since a stream is polled only while its client reads, and would block the queue.
+        // Spawn a task: a stream is polled only while its client reads, so it could block the
+        // queue.
         let waiting = tokio::spawn(async move {
             self.charge.go_on().await;
             self

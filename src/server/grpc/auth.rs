@@ -32,7 +32,7 @@ use base::{
     types::Revision,
 };
 
-/// The role that may do everything, under the name by which it is shown.
+/// Name of the superuser role.
 const ROOT: &str = "root";
 
 pub(crate) struct Auth {
@@ -228,8 +228,8 @@ impl Auth {
         Ok(self.header.at(self.proposals.propose(&permit, change).await?))
     }
 
-    /// Checks the caller before a password is hashed: only root may make this member work that
-    /// hard.
+    /// Authorizes the caller before a password is hashed, so that only root can trigger that CPU
+    /// cost.
     async fn root_only<T>(&self, request: &Request<T>) -> Result<(), Error> {
         if !self.credentials.is_enabled()? {
             return Ok(());
@@ -252,7 +252,7 @@ fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// The permissions shown for the root role.
+/// Returns the permission reported for the root role.
 fn everything() -> Permission {
     Permission {
         perm_type: Type::Readwrite.into(),

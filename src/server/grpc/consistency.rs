@@ -1,9 +1,9 @@
-//! How fresh a read has to be: what its client says in the metadata, or else the default of its
-//! identity, its listener or the member.
+//! Selects the consistency level of a read: from the request metadata, or else from the default of
+//! the client identity, the listener or the member.
 //!
-//! A request may ask for less than its default but not for more, except explicitly for everything
-//! committed. An unmodified client says nothing but `serializable`, as most requests do: they cost
-//! one look at the names of their headers.
+//! A request may weaken its default but not strengthen it, except with `latest-committed`. Most
+//! requests come from unmodified etcd clients and set only `serializable`; they cost one scan of
+//! the header names.
 
 mod metadata;
 mod token;
@@ -27,13 +27,13 @@ use crate::{
 };
 use base::types::{Identity, Level, Revision};
 
-/// The consistency of reads that ask for none, wherever it is not [`Consistency::Strong`].
+/// Default levels for reads that request none. Unless configured, this is [`Consistency::Strong`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Defaults {
     pub member: Consistency,
-    /// Whether requests may bring a [`ListenerDefault`].
+    /// Whether requests may carry a [`ListenerDefault`].
     pub by_listener: bool,
-    /// By the name of the user or, without authentication, by the name in the client's certificate.
+    /// Keyed by user name or, without authentication, by the client certificate's common name.
     pub identities: BTreeMap<String, Consistency>,
 }
 
@@ -43,11 +43,11 @@ impl Defaults {
     }
 }
 
-/// The default of the listener that a request came in by, in the request's extensions.
+/// Request extension with the default level of the listener that accepted the request.
 #[derive(Clone, Copy, Debug)]
 pub struct ListenerDefault(pub Consistency);
 
-/// What is wrong with the consistency that a request asks for.
+/// An invalid consistency request. Clients match these messages, so they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Wrong {
     #[error("{0} is not text")]
@@ -84,21 +84,21 @@ pub(crate) enum Wrong {
     OtherEpoch,
 }
 
-/// How fresh one read has to be.
+/// The resolved freshness requirement of one read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Asked {
     pub(crate) level: Level,
     pub(crate) freshness: Freshness,
     /// The read must also see this revision.
     floor: Option<Revision>,
-    /// How long the client waits, if it says.
+    /// Derived from the client's deadline, if it has one.
     patience: Option<Duration>,
-    /// Whether the answer says how fresh it is.
+    /// Whether the response includes freshness metadata.
     is_told: bool,
 }
 
 impl Asked {
-    /// As asked for by an unmodified client.
+    /// Returns the requirement of an unmodified etcd client.
     fn plainly(serializable: bool) -> Asked {
         let (level, freshness) = match serializable {
             true => (Level::Prefix, Freshness::Any),
@@ -107,21 +107,21 @@ impl Asked {
         Asked { level, freshness, floor: None, patience: None, is_told: false }
     }
 
-    /// Whether any member may answer, learners included.
+    /// Returns whether any member, including a learner, can serve the read.
     pub(crate) fn is_local(&self) -> bool {
         self.freshness == Freshness::Any && self.floor.is_none()
     }
 
-    /// Returns once this member is this fresh.
+    /// Waits until this member meets the requirement.
     ///
     /// # Errors
-    /// It did not get there in time.
+    /// Fails on timeout.
     pub(crate) async fn reach(&self, reader: &Reader) -> Result<(), Error> {
         let patience = self.reach_floor(reader).await?;
         reader.reach(self.freshness, patience).await
     }
 
-    /// Returns how long the client still waits afterwards.
+    /// Waits for `min_rev` to be applied, and returns the remaining timeout.
     async fn reach_floor(&self, reader: &Reader) -> Result<Option<Duration>, Error> {
         let Some(floor) = self.floor else { return Ok(self.patience) };
         let begun = Instant::now();
@@ -129,10 +129,10 @@ impl Asked {
         Ok(self.patience.map(|patience| patience.saturating_sub(begun.elapsed())))
     }
 
-    /// Returns a view that is this fresh, and what the answer says about it.
+    /// Opens a view that meets the requirement, with its staleness if that is to be reported.
     ///
     /// # Errors
-    /// This member did not get this fresh in time, or the store can't be read.
+    /// Fails on timeout, or if the store cannot be read.
     pub(crate) async fn view(&self, reader: &Reader) -> Result<Fresh, Error> {
         if !self.is_told {
             let view = reader.view(self.freshness).await?;
@@ -143,21 +143,20 @@ impl Asked {
     }
 }
 
-/// What an answer says about its freshness.
+/// The freshness information that is reported with a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub(crate) revision: Revision,
     pub(crate) staleness: Option<Duration>,
 }
 
-/// Decides how fresh reads have to be. Clones share it.
+/// Resolves the freshness requirements of reads. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Levels(Arc<Shared>);
 
 struct Shared {
     defaults: Defaults,
-    /// Whether the metadata of requests counts. It does not for this server's own reads, which
-    /// carry the metadata of the request that they are made for.
+    /// False for in-process reads, which carry the metadata of the RPC that they serve.
     listens: bool,
     identity: Identity,
     status: StatusHandle,
@@ -172,7 +171,7 @@ impl Levels {
         Levels::made(node, defaults, true)
     }
 
-    /// For the reads of locks and elections, which would be wrong with anything weaker.
+    /// Creates the policy for locks and elections, which are correct only with linearizable reads.
     pub(crate) fn always_strong(node: &Node) -> Levels {
         Levels::made(node, Defaults::default(), false)
     }
@@ -187,10 +186,10 @@ impl Levels {
         }))
     }
 
-    /// How fresh a read has to be, given whether it is `serializable`.
+    /// Resolves the requirement of a read.
     ///
     /// # Errors
-    /// The request's metadata is invalid, or asks for more than it may.
+    /// Fails if the metadata is invalid or requests a level above the default.
     pub(crate) async fn of<T>(
         &self,
         request: &Request<T>,
@@ -210,11 +209,11 @@ impl Levels {
         Ok(asked(&said, default, serializable, metadata::patience(headers))?)
     }
 
-    /// How fresh this member has to be to open a stream of watchers: no fresher than it is, unless
-    /// the client asks for that.
+    /// Resolves the requirement for opening a watch stream. There is none unless the client sets
+    /// one.
     ///
     /// # Errors
-    /// The request's metadata is invalid, or asks for more than it may.
+    /// Fails if the metadata is invalid or requests a level above the default.
     pub(crate) async fn of_stream<T>(&self, request: &Request<T>) -> Result<Asked, Status> {
         let headers = request.metadata().as_ref();
         if !metadata::says_something(headers) {
@@ -237,7 +236,7 @@ impl Levels {
         Ok(said)
     }
 
-    /// The identity's default comes first, then the listener's, then the member's.
+    /// Returns the identity's default, else the listener's, else the member's.
     async fn default<T>(&self, request: &Request<T>) -> Result<Consistency, Error> {
         let Shared { defaults, admission, .. } = &*self.0;
         if !defaults.identities.is_empty() {
@@ -255,7 +254,7 @@ impl Levels {
         Ok(listener.map_or(defaults.member, |ListenerDefault(default)| *default))
     }
 
-    /// Puts into an answer's metadata how fresh it is, if the request wants to know.
+    /// Adds the freshness headers to `metadata`, if the requirement calls for them.
     pub(crate) fn tell(&self, asked: &Asked, facts: Facts, metadata: &mut MetadataMap) {
         if !asked.is_told {
             return;
@@ -276,7 +275,7 @@ impl Levels {
             ("x-leader-region", leader.map(region)),
             ("x-ms-session-token", Some(token.to_string())),
         ] {
-            // Names of regions are ASCII; a member without a region leaves it out.
+            // Region names are ASCII. The header is omitted for a member without a region.
             let value = value.filter(|value| !value.is_empty()).map(|value| value.parse());
             if let Some(Ok(value)) = value {
                 metadata.insert(name, value);
@@ -299,7 +298,7 @@ fn asked(
             return Err(Wrong::Exceeds { asked, default });
         }
         Some(Wanted::Level(asked)) => (freshness(asked, floor), asked.level()),
-        // All that an unmodified client can ask for; it does not strengthen a weaker default.
+        // `serializable` never strengthens a weaker default.
         None if serializable => (Freshness::Any, default.level().min(Level::Prefix)),
         None => (freshness(default, floor), default.level()),
     };
@@ -311,16 +310,16 @@ fn freshness(consistency: Consistency, floor: Option<Revision>) -> Freshness {
     match consistency {
         Consistency::Strong => Freshness::Linearizable,
         Consistency::Bounded(bound) => Freshness::Within(bound),
-        // The first read of a session has seen nothing yet.
+        // The first read of a session has no minimum revision.
         Consistency::Session => floor.map_or(Freshness::Any, Freshness::AtLeast),
         Consistency::Prefix | Consistency::Eventual => Freshness::Any,
     }
 }
 
-/// What a request asks for explicitly.
+/// The consistency that a request names explicitly.
 enum Wanted {
     Level(Consistency),
-    /// Everything that is committed, whatever the default is.
+    /// A linearizable read, allowed regardless of the default.
     LatestCommitted,
 }
 
@@ -345,7 +344,7 @@ fn wanted(said: &Said, default: Consistency, has_session: bool) -> Result<Option
             (None, _) => return Err(Wrong::NoBound),
         },
         Level::Session => Consistency::Session,
-        // A client that shows a token wants to see at least what it has seen.
+        // A session token implies at least session consistency.
         Level::Prefix | Level::Eventual if has_session => Consistency::Session,
         Level::Prefix => Consistency::Prefix,
         Level::Eventual => Consistency::Eventual,

@@ -1,4 +1,4 @@
-//! How a call identifies its caller.
+//! Extracts the caller's credentials from a request.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -7,23 +7,22 @@ use http::{Extensions, HeaderMap};
 
 use crate::{grpc::http_header, node::Who};
 
-/// The name in a client's certificate, which was verified when it connected. It is in the
-/// extensions of each request on the connection.
+/// Request extension with the common name of the connection's verified client certificate.
 #[derive(Clone, Debug)]
 pub struct CommonName(pub Arc<str>);
 
-/// The same for a client of the JSON gateway. As in etcd it authenticates nobody.
+/// The common name of a JSON gateway client. As in etcd, it is not used for authentication.
 #[derive(Clone, Debug)]
 struct GatewayName(Arc<str>);
 
-/// The metadata that clients and gateways send a token in.
+/// The metadata keys that may carry an auth token.
 const TOKEN: [&str; 2] = ["token", "authorization"];
 
-/// The gateway's mark: it makes calls over a connection of the server's own, whose certificate says
-/// nothing about the caller.
+/// Marks a gateway request. A gateway uses the server's own connection, whose certificate does not
+/// identify the caller.
 const GATEWAY: &str = "grpcgateway-accept";
 
-/// The caller of an HTTP request.
+/// Returns the credentials of an HTTP request.
 pub(crate) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Who {
     let token = TOKEN.into_iter().find_map(|name| http_header::find(headers, name));
     let token = token.map(|value| String::from_utf8_lossy(value.as_bytes()));
@@ -38,12 +37,12 @@ pub(crate) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Who {
     }
 }
 
-/// The client's address, if the listener knows it.
+/// Returns the client's address, if the listener provides it.
 pub(crate) fn remote(extensions: &Extensions) -> Option<SocketAddr> {
     extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(remote)| *remote)
 }
 
-/// What the JSON gateway passes on about the connection of its client.
+/// Returns the connection extensions that the JSON gateway forwards.
 pub(crate) fn for_gateway(received: &Extensions) -> Extensions {
     let mut passed = Extensions::new();
     if let Some(CommonName(name)) = received.get() {
@@ -55,7 +54,7 @@ pub(crate) fn for_gateway(received: &Extensions) -> Extensions {
     passed
 }
 
-/// The caller of a request as a service gets it.
+/// Returns the credentials of a tonic request.
 pub(crate) fn of<T>(request: &tonic::Request<T>) -> Who {
     of_call(request.metadata().as_ref(), request.extensions())
 }

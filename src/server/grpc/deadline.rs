@@ -1,4 +1,4 @@
-//! How long a client waits for its answer.
+//! Parsing of the gRPC deadline header.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use http::HeaderMap;
 
 use crate::grpc::http_header;
 
-/// The time in `grpc-timeout`. `None` if it is missing or invalid.
+/// Returns the value of `grpc-timeout`, or `None` if it is missing or invalid.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = http_header::find(headers, "grpc-timeout")?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

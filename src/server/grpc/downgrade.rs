@@ -1,4 +1,4 @@
-//! Downgrade: checking, starting and cancelling the return to an earlier version.
+//! The Downgrade RPC: validate, enable and cancel.
 
 use tonic::Status;
 use tracing::warn;
@@ -12,7 +12,7 @@ use base::{
     types::Version,
 };
 
-/// Returns the cluster's version, in the form of the answer.
+/// Executes the action, and returns the cluster version formatted for the response.
 pub(crate) async fn downgrade(
     downgrades: &Downgrades,
     request: &DowngradeRequest,

@@ -1,4 +1,4 @@
-//! The Election service: one leader at a time, known to all by its value.
+//! The Election service (`v3electionpb`): elects one leader at a time and publishes its value.
 
 mod observe;
 
@@ -80,8 +80,8 @@ impl election_server::Election for Election {
     }
 }
 
-/// Unlike for a lock, there is no check whether the winner's lease still lives: a leader finds out
-/// when it proclaims, and its observers see that its key is gone.
+/// Waits to be elected. Unlike Lock, does not check that the winner's lease is still alive: the
+/// leader finds out on Proclaim, and observers see that its key is gone.
 async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     let CampaignRequest { name, lease, value } = request;
     let lease = queue::session(client, lease).await?;
@@ -98,7 +98,7 @@ async fn campaign(client: &Client, request: CampaignRequest) -> Result<CampaignR
     if found(&joined, 0).is_some_and(|own| own.value != value)
         && let Err(status) = proclaim(client, &leader, value).await
     {
-        // The proclamation's error is the answer, whether or not this succeeds.
+        // Best effort: the proclaim error is returned either way.
         let _ = queue::leave(client.clone(), key, created).await;
         return Err(status);
     }
@@ -122,7 +122,7 @@ async fn proclaim(
     if done.succeeded { Ok(done) } else { Err(Refused::NotLeader.into()) }
 }
 
-/// The leader that a request names, with a new lease if it names none, even if that is of no use.
+/// Returns the request's leader key. Grants a lease if the key names none, even if it goes unused.
 async fn resumed(client: &Client, leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
     let leader = leader.ok_or(Refused::LeaderMissing)?;
     let lease = queue::session(client, leader.lease).await?;

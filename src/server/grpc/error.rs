@@ -1,13 +1,13 @@
-//! Errors that arise in the gRPC layer itself. `status.rs` gives them their codes and texts.
+//! Errors of the gRPC layer itself. `status.rs` maps them to codes and messages.
 
-/// Why a call is not served, whatever it asks for.
+/// An error that rejects or aborts an RPC regardless of its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     NoLeader,
     NotSupportedForLearner,
-    /// Other members have the keys.
+    /// This member is a witness and holds no keys.
     Witness,
-    /// A majority of the voters has other keys.
+    /// This member's keys differ from those of a majority of voters.
     Diverged,
     ClientApiVersion,
     Stopped,
@@ -15,9 +15,9 @@ pub(crate) enum Refusal {
         size: usize,
         limit: usize,
     },
-    /// The client's own timeout has passed.
+    /// The client's `grpc-timeout` has expired.
     TooLate,
-    /// Messages are compressed in an unknown way.
+    /// The `grpc-encoding` is not supported.
     UnknownEncoding(String),
     UnpackedTooLarge {
         limit: usize,
@@ -30,13 +30,13 @@ pub(crate) enum Refusal {
     },
 }
 
-/// Why there is no lock or no leader.
+/// An error of the Lock or Election service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// The caller's key was gone when its turn came: the lease ended, or the key was deleted.
+    /// The caller's key was deleted, or its lease expired, while it waited.
     SessionExpired,
     NotLeader,
     NoLeader,
-    /// The request does not name the leader.
+    /// The request has no leader key.
     LeaderMissing,
 }

@@ -1,4 +1,4 @@
-//! Response headers: the member that answered, the term of its applied state, and the revision.
+//! Response headers: cluster and member id, the term of the applied state, and the revision.
 
 use crate::node::{Error, Freshness, Node, Reader, StatusHandle};
 use base::{
@@ -6,7 +6,7 @@ use base::{
     types::{Identity, Revision},
 };
 
-/// Fills in headers. The state machine sets the revision; only the edge knows the rest.
+/// Builds response headers. The state machine sets only the revision; the gRPC layer adds the rest.
 #[derive(Clone)]
 pub(crate) struct Header {
     identity: Identity,
@@ -19,14 +19,14 @@ impl Header {
         Header { identity: node.identity, status: node.status.clone(), reader: node.reader.clone() }
     }
 
-    /// Keeps the revision if there is one.
+    /// Completes `header`, keeping its revision.
     pub(crate) fn fill(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         *header = Some(filled(self.identity, self.status.terms().newest(), revision));
     }
 
-    /// The same for a read of this member's store, with the term of the view that answered. The
-    /// member may have applied later terms since it opened the view.
+    /// Like [`Self::fill`], but uses the term of the view that served a local read. The member may
+    /// have applied later terms since the view was opened.
     pub(crate) fn fill_read(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         *header = Some(filled(self.identity, self.status.terms().at(revision), revision));
@@ -36,13 +36,13 @@ impl Header {
         Some(filled(self.identity, self.status.terms().newest(), revision.get()))
     }
 
-    /// At the newest revision that this member has applied.
+    /// Returns a header with the latest locally applied revision.
     pub(crate) async fn now(&self) -> Result<Option<ResponseHeader>, Error> {
         let view = self.reader.view(Freshness::Any).await?;
         Ok(self.at(view.keys().revision()))
     }
 
-    /// For answers that are not about the key space.
+    /// Returns a header for a response that does not concern the key space.
     pub(crate) fn without_revision(&self) -> Option<ResponseHeader> {
         Some(filled(self.identity, self.status.terms().newest(), 0))
     }

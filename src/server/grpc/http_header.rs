@@ -1,9 +1,9 @@
-//! Lookup of the HTTP headers that every call is checked for.
+//! Fast lookup of the HTTP headers that are checked on every RPC.
 
 use http::{HeaderMap, HeaderValue};
 
-/// The first value of a header; `name` must be in lower case. A call has about five headers, so
-/// comparing their names is several times faster than parsing and hashing this one.
+/// Returns the first value of header `name`, which must be lower case. An RPC has about 5 headers,
+/// so a linear scan is several times faster than parsing and hashing `name`.
 #[inline]
 pub(crate) fn find<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
     headers.iter().find(|(it, _)| it.as_str() == name).map(|(_, value)| value)

@@ -1,5 +1,4 @@
-//! What every call passes through: which callers are served at all, how large a message may be,
-//! when a call must end, and what is counted.
+//! Middleware for every RPC: readiness and role checks, message size limits, deadlines and metrics.
 
 mod compression;
 mod fast_path;
@@ -37,11 +36,11 @@ use crate::{
     settings::Settings,
 };
 
-/// Refuses a caller without the standing that a call needs.
+/// Rejects a caller that lacks the role that an RPC requires.
 pub(crate) type LetIn =
     Arc<dyn Fn(Who, Standing) -> BoxFuture<'static, Result<(), node::Error>> + Send + Sync>;
 
-/// Resolves when a call must end, with the reason.
+/// Resolves with the reason when an RPC must be aborted.
 type EndOfCall = Pin<Box<dyn Future<Output = Refusal> + Send>>;
 
 pub(crate) struct Gate {
@@ -49,11 +48,11 @@ pub(crate) struct Gate {
     pub(crate) settings: Settings,
     pub(crate) metrics: Metrics,
     pub(crate) let_in: LetIn,
-    /// Ends all endless calls, which a stop would otherwise wait for forever.
+    /// Aborts long-lived RPCs, which would otherwise block shutdown forever.
     pub(crate) stopping: CancellationToken,
 }
 
-/// The middleware.
+/// The axum middleware function.
 pub(crate) async fn pass(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
     if !is_grpc(&request) {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
@@ -85,11 +84,11 @@ impl Gate {
         let answered =
             async { encoding.packed(self.serve(position, encoding, request, next).await) };
         let response = until(&mut end, answered).await;
-        // A unary answer is not cut off once it has begun.
+        // A unary response is never aborted once it has started.
         call.answer(response, end.filter(|_| method.kind.is_stream()))
     }
 
-    /// Reads and answers the request.
+    /// Wraps the request body in its limits and runs the handler.
     async fn serve(
         &self,
         position: usize,
@@ -112,7 +111,7 @@ impl Gate {
                 Err(status) => return status.into_http(),
             };
         }
-        // The KV service reports its own calls, with what they ask for.
+        // The KV service logs its own RPCs, with request details.
         if method.is_endless() || method.service == stats::KV {
             return next.run(request).await;
         }
@@ -123,7 +122,7 @@ impl Gate {
         response
     }
 
-    /// `None` for a call that ends by itself.
+    /// Returns the abort signal, or `None` for a short-lived RPC without a deadline.
     fn end_of_call(&self, method: &Method, headers: &HeaderMap) -> Option<EndOfCall> {
         let timeout = timeout(headers);
         if timeout.is_none() && !method.is_endless() {
@@ -136,14 +135,14 @@ impl Gate {
             tokio::select! {
                 () = if_any(stopped) => Refusal::Stopped,
                 () = if_any(lost_leader) => Refusal::NoLeader,
-                // The client may have vanished without a word.
+                // Enforce the deadline here too, since the client may have vanished silently.
                 () = if_any(timeout.map(sleep)) => Refusal::TooLate,
             }
         }))
     }
 }
 
-/// The answer, unless the call must end first.
+/// Awaits `handler`, or returns an error response if `abort` fires first.
 async fn until(end: &mut Option<EndOfCall>, answered: impl Future<Output = Response>) -> Response {
     tokio::select! {
         biased;
@@ -159,7 +158,7 @@ async fn if_any(future: Option<impl Future<Output = ()>>) {
     }
 }
 
-/// Whether etcd takes it for a gRPC call; everything else goes to the pages.
+/// Returns whether etcd would treat `request` as gRPC. All others go to the HTTP routes.
 pub(crate) fn is_grpc<B>(request: &http::Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     request.version() == Version::HTTP_2

@@ -1,4 +1,4 @@
-//! Carries out requests of the KV service that have been admitted.
+//! Executes admitted KV requests.
 
 pub(crate) mod large_response;
 mod range_stream;
@@ -55,8 +55,8 @@ pub(crate) struct Kv {
 }
 
 impl Kv {
-    /// A call from within this server must read at most one key: a long answer gets its keys only
-    /// on the way out.
+    /// Serves a Range. In-process callers must read at most one key, because a large response gets
+    /// its keys only when it is written to the wire.
     pub(crate) async fn range(
         &self,
         request: Request<RangeRequest>,
@@ -68,7 +68,7 @@ impl Kv {
         }
         validate::range(&range)?;
         if self.passage.side(&range)? == Side::There {
-            // Boxed, as the others: it is large and rare.
+            // Boxed, here and below, because the future is large and rarely needed.
             return Box::pin(self.range_there(&who, range)).await;
         }
         let span = spans::of_range("range", &range);
@@ -128,7 +128,7 @@ impl Kv {
         permit: &Permit,
         request: Request<TxnRequest>,
     ) -> Result<Response<TxnResponse>, Status> {
-        // A transaction that may change something is always evaluated on the newest state.
+        // A transaction that may write goes through the log, so consistency levels do not apply.
         let asked = match is_serializable(request.get_ref()) {
             Some(serializable) => Some(self.levels.of(&request, serializable).await?),
             None => None,
@@ -177,7 +177,7 @@ impl Kv {
         self.passage.freshen(asked.view(&self.reader).await?, asked.freshness).await
     }
 
-    /// Reads what a range needs from a view.
+    /// Runs `read` on a view that meets `required`, and records the request metrics.
     async fn read<T: Send + 'static>(
         &self,
         who: &Who,
@@ -201,7 +201,7 @@ impl Kv {
     ) -> Result<(T, Facts), Status> {
         let Fresh { view, staleness } = self.view(asked).await?;
         let facts = Facts { revision: view.keys().revision(), staleness };
-        // This member may have learned of a prefix only now.
+        // Check again: catching up may have revealed a prefix migration.
         self.passage.check_here(&range)?;
         self.admission.check(who, &view, |judge| judge.range(&range)).await?;
         let turn = large_response::turn(large_response::needs_all(&range)).await;

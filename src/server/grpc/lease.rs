@@ -47,7 +47,7 @@ impl lease_server::Lease for Lease {
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let permit = self.calls.admit(&request, Ok(())).await?;
         let call = |permit| async move {
-            // etcd reports an alarm before a TTL that is too large.
+            // Validate after admission: in etcd, an alarm takes precedence over an oversized TTL.
             validate::lease_grant(request.get_ref())?;
             let mut response = self.proposals.propose(&permit, request.into_inner()).await?;
             self.header.fill(&mut response.header);
@@ -102,7 +102,7 @@ impl lease_server::Lease for Lease {
     }
 }
 
-/// The price of a response that lists keys or leases.
+/// Returns the cost of a response that lists keys or leases.
 fn listed(response: &Response<impl Message>, count: usize) -> Vec<Item> {
     vec![Item::without_keys(cost::listed(false, count, response.get_ref().encoded_len()))]
 }
@@ -161,7 +161,7 @@ impl Lease {
         Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
 
-    /// Keys attached to a lease, if the caller may read all of them.
+    /// Returns the keys attached to a lease, if the caller may read all of them.
     async fn keys(&self, who: &Who, id: LeaseId) -> Result<Vec<Bytes>, Error> {
         let view = self.reader.view(Freshness::Linearizable).await?;
         let may = |judge: Judge<'_>| judge.lease_keys(id.get(), Access::Read);
@@ -169,10 +169,10 @@ impl Lease {
         Ok(view.lease_keys(id)?)
     }
 
-    /// A lease that is gone has 0 seconds left; this is an answer, not an error, and the stream
-    /// goes on.
+    /// Renews one lease. A missing lease yields a TTL of 0, not an error, so the stream stays open.
     async fn renew(&self, who: &Who, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        // Before the renewal, or a client could see it succeed at a revision past the revocation.
+        // Read the header first, or the renewal could appear to succeed after the lease's
+        // revocation.
         let header = self.header.now().await?;
         let (admission, renewal) = (&self.calls.admission, LeaseKeepAliveRequest { id });
         admission.check_renewal(who, &renewal).await?;

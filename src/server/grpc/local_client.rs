@@ -1,5 +1,5 @@
-//! A client within this server: it sends the requests that locks and elections make to the other
-//! services, in the name of their caller.
+//! An in-process client, through which locks and elections call the KV, Lease and Watch services on
+//! behalf of their caller.
 
 use std::sync::{
     Arc,
@@ -25,7 +25,7 @@ use base::{
 
 type AdmittedTxn = (Permit, Request<TxnRequest>);
 
-/// The services that a client within this server can use. Clones share them.
+/// The services available to in-process clients. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Services(Arc<Shared>);
 
@@ -37,12 +37,12 @@ struct Shared {
 }
 
 impl Services {
-    /// The member waits for `last` before it stops.
+    /// Shutdown waits for the tasks in `cleanup`.
     pub(crate) fn new(kv: AdmittedKv, lease: Lease, node: &Node, last: TaskTracker) -> Services {
         Services(Arc::new(Shared { kv, lease, hub: node.watch.clone(), last }))
     }
 
-    /// A client with the rights of the request's caller.
+    /// Returns a client with the credentials of `request`.
     pub(crate) fn client<T>(&self, request: &Request<T>) -> Client {
         Client {
             services: self.clone(),
@@ -53,25 +53,25 @@ impl Services {
     }
 }
 
-/// Sends requests in a caller's name. They are admitted and paid for, and their headers filled in,
-/// as if they came from outside.
+/// Sends requests on behalf of a caller. Admission, charging and response headers work as for
+/// external requests.
 #[derive(Clone)]
 pub(crate) struct Client {
     services: Services,
     metadata: MetadataMap,
     extensions: Extensions,
-    /// What its requests have cost, as [`Units`].
+    /// Total cost of the requests so far, as [`Units`].
     spent: Arc<AtomicU64>,
 }
 
 impl Client {
-    /// Does the rest of the work after a call has ended, even when the member stops.
+    /// Spawns cleanup work that outlives the RPC. Shutdown waits for it.
     pub(crate) fn finish(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.services.0.last.spawn(work);
     }
 
     pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
-        // It watches only here.
+        // This client's watches are local, so the keys must be local too.
         self.kv().passage.check_here(&range)?;
         Ok(self.received(self.services.0.kv.range(self.request(range)).await?))
     }
@@ -80,14 +80,14 @@ impl Client {
         self.run(self.admit(txn).await?).await
     }
 
-    /// The first half of [`Client::txn`], which may be given up without any effect.
+    /// The admission phase of [`Client::txn`]. Cancelling it has no effect.
     pub(crate) async fn admit(&self, txn: TxnRequest) -> Result<AdmittedTxn, Status> {
         self.kv().passage.check_here(&txn)?;
         let request = self.request(txn);
         Ok((self.services.0.kv.admit_txn(&request).await?, request))
     }
 
-    /// The second half.
+    /// The execution phase of [`Client::txn`].
     pub(crate) async fn run(&self, (permit, request): AdmittedTxn) -> Result<TxnResponse, Status> {
         Ok(self.received(Box::pin(self.services.0.kv.run_txn(permit, request)).await?))
     }
@@ -97,7 +97,7 @@ impl Client {
         Ok(self.received(self.services.0.kv.delete_range(self.request(delete)).await?))
     }
 
-    /// Returns the id of a new lease.
+    /// Grants a lease and returns its id.
     pub(crate) async fn grant(&self, ttl_secs: i64) -> Result<i64, Status> {
         let grant = LeaseGrantRequest { ttl: ttl_secs, id: 0 };
         Ok(self.received(self.services.0.lease.lease_grant(self.request(grant)).await?).id)
@@ -112,7 +112,7 @@ impl Client {
         self.kv().header.fill(header);
     }
 
-    /// The answer to the caller, with the price of all its requests if those are priced.
+    /// Builds the caller's response, including the total cost if rate limiting is enabled.
     pub(crate) fn answer<A>(&self, message: A) -> Response<A> {
         let mut answer = Response::new(message);
         if self.services.0.kv.calls.admission.has_budgets() {
@@ -121,7 +121,7 @@ impl Client {
         answer
     }
 
-    /// Adds the price of a response to that of the call.
+    /// Adds the cost of `response` to the total, and unwraps it.
     fn received<A>(&self, response: Response<A>) -> A {
         let price = response.extensions().get::<Units>().copied().unwrap_or_default();
         self.spent.fetch_add(price.0, Ordering::Relaxed);

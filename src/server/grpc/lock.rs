@@ -1,4 +1,4 @@
-//! The Lock service: one holder at a time, for as long as its lease lives.
+//! The Lock service (`v3lockpb`): a mutex that is held until it is unlocked or its lease expires.
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status, async_trait};
@@ -27,7 +27,7 @@ impl lock_server::Lock for Lock {
         Ok(client.answer(locked))
     }
 
-    /// Any key can be named, whether or not it belongs to a lock.
+    /// Deletes the given key, whether or not it belongs to a lock.
     async fn unlock(
         &self,
         request: Request<UnlockRequest>,
@@ -54,8 +54,7 @@ async fn lock(client: &Client, name: &[u8], lease: i64) -> Result<LockResponse, 
         return Ok(LockResponse { header: joined.header, key });
     }
     place.turn().await?;
-    // The caller's own lease may have ended while it waited; the lock then belongs to the next in
-    // the queue.
+    // The caller's lease may have expired while it waited, passing the lock to the next waiter.
     let own = client.range(entry).await?;
     place.keep();
     if own.kvs.is_empty() {

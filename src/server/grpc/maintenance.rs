@@ -1,4 +1,4 @@
-//! The Maintenance service: about this one member.
+//! The Maintenance service.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ use base::{
     types::{MemberId, Revision, Version},
 };
 
-/// How long a snapshot waits for the writes that were acknowledged before it was asked for.
+/// Maximum time that Snapshot waits for previously acknowledged writes to be applied.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) struct Maintenance {
@@ -78,13 +78,13 @@ impl maintenance_server::Maintenance for Maintenance {
         Ok(Response::new(HashKvResponse {
             header,
             hash: found.hash,
-            // As in etcd, where the floor starts below every revision.
+            // etcd reports -1 before the first compaction.
             compact_revision: found.compact_revision.map_or(-1, Revision::get),
             hash_revision: found.hash_revision,
         }))
     }
 
-    /// The answer has no header, as in etcd.
+    /// The response has no header, as in etcd.
     async fn move_leader(
         &self,
         request: Request<MoveLeaderRequest>,
@@ -93,7 +93,7 @@ impl maintenance_server::Maintenance for Maintenance {
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
-    /// Reading the list is linearizable, as in etcd, where it goes through the log.
+    /// Listing alarms is linearizable, as in etcd, where it goes through the log.
     async fn alarm(
         &self,
         request: Request<AlarmRequest>,
@@ -122,7 +122,7 @@ impl maintenance_server::Maintenance for Maintenance {
         Ok(Response::new(response))
     }
 
-    /// The answer has no header, as in etcd.
+    /// The response has no header, as in etcd.
     async fn defragment(
         &self,
         _: Request<DefragmentRequest>,
@@ -133,7 +133,7 @@ impl maintenance_server::Maintenance for Maintenance {
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 
-    /// Not comparable with other members' hashes: it covers how this member stores its data.
+    /// The hash depends on the local storage layout, so it is not comparable between members.
     async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let view = self.reader.view(Freshness::Any).await?;
         let header = self.header.at(view.keys().revision());
@@ -149,7 +149,7 @@ impl maintenance_server::Maintenance for Maintenance {
         &self,
         _: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        // Without a quorum, what this member has is needed all the more.
+        // Best effort: a snapshot is needed most when there is no quorum.
         let _ = timeout(CATCH_UP_MAX, self.reader.reach(Freshness::Linearizable, None)).await;
         self.passage.check_readable()?;
         Ok(Response::new(snapshot::stream(self.saver.save().await?)))
@@ -165,7 +165,7 @@ impl maintenance_server::Maintenance for Maintenance {
     }
 }
 
-/// Without the header.
+/// Builds the response, except for its header.
 fn status_response(status: &node::Status) -> StatusResponse {
     let no_leader = || Status::from(Error::NoLeader).message().to_owned();
     let no_leader = status.leader.is_none().then(no_leader);
@@ -190,12 +190,12 @@ fn status_response(status: &node::Status) -> StatusResponse {
     }
 }
 
-/// Empty if there is none.
+/// Formats `version`, or returns an empty string.
 fn text(version: Option<Version>) -> String {
     version.map(|version| version.to_string()).unwrap_or_default()
 }
 
-/// As Go prints a message, which leaves out numbers that are 0.
+/// Formats an alarm as Go's protobuf text format does, omitting a zero member id.
 fn in_text_format(Alarm { member, kind }: Alarm) -> String {
     let member = (member.0 != 0).then(|| format!("memberID:{}", member.0));
     let kind = format!("alarm:{}", kind.name());

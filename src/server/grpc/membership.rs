@@ -1,4 +1,4 @@
-//! The Cluster service. Its answers have no revision: they are not about the key space.
+//! The Cluster service. Its response headers carry no revision, as it does not touch the key space.
 
 use tonic::{Request, Response, Status, async_trait};
 
@@ -51,7 +51,7 @@ impl cluster_server::Cluster for Cluster {
         let urls = match validate::member_urls(&peer_ur_ls) {
             Ok(urls) => urls,
             Err(invalid) => {
-                // A caller that names the wrong member must be told that first.
+                // An unknown member takes precedence over invalid URLs.
                 self.membership.require(MemberId(id)).await?;
                 return Err(invalid.into());
             }
@@ -67,7 +67,7 @@ impl cluster_server::Cluster for Cluster {
     ) -> Result<Response<MemberListResponse>, Status> {
         let who = credentials::of(&request);
         let members = self.membership.list(request.into_inner().linearizable).await?;
-        // By now this member may have heard that authentication is enabled.
+        // Check after the read, which may have applied an `AuthEnable`.
         self.admission.require(&who, Standing::User).await?;
         let header = self.header.without_revision();
         Ok(Response::new(MemberListResponse { header, members }))

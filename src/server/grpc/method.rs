@@ -1,8 +1,8 @@
-//! The methods that are served: their names, how many messages go each way, and who may call them.
+//! The table of gRPC methods: name, streaming kind, learner support and required access.
 
 use crate::node::Standing;
 
-/// In Prometheus's words, since it appears in the metrics.
+/// The streaming kind of a method, as in the `grpc_type` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Unary,
@@ -27,24 +27,22 @@ impl Kind {
     }
 }
 
-/// Whether a learner that is to become a voter serves a method: only if that needs no agreement
-/// with other members.
+/// Learner support for a method. A learner serves only methods that need no consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Learner {
     Serves,
-    /// The request decides, so the service asks `Readiness` itself.
+    /// Depends on the request, so the handler checks `Readiness` itself.
     Depends,
     Refuses,
 }
 
-/// Who may make a call while authentication is enabled.
+/// The access that a method requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Any caller, even one with an invalid token: the call asks for a new one, or ignores it.
+    /// Any caller, even with an invalid token: the method issues a new token or ignores it.
     Open,
     Needs(Standing),
-    /// It depends on what is asked for, so the service checks it: in the view that it reads, or
-    /// when a command is applied.
+    /// Depends on the request. Checked by the handler against its view, or at apply time.
     Judged,
 }
 
@@ -62,24 +60,24 @@ impl Method {
         self.service == KV && self.name == "Txn"
     }
 
-    /// Whether its calls may take the short way. The gate must have nothing to ask of their caller.
+    /// Returns whether the method may use the fast path, which performs no access check.
     pub(crate) fn is_frequent(&self) -> bool {
         self.service == KV && self.kind == Kind::Unary && self.access == Access::Judged
     }
 
-    /// Whether even a member without keys answers it: its own status, and the list of members.
+    /// Returns whether a witness serves the method: status and membership only.
     pub(crate) fn is_about_the_cluster(&self) -> bool {
         let asked = (self.service, self.name);
         matches!(asked, (MAINTENANCE, "Status") | (CLUSTER, "MemberList") | (REGIONS, "Show"))
     }
 
-    /// Whether its answers come from this member's keys or leases.
+    /// Returns whether the method returns data from this member's keys or leases.
     pub(crate) fn serves_data(&self) -> bool {
         matches!(self.service, KV | WATCH | LEASE | LOCK | ELECTION)
             || matches!((self.service, self.name), (MAINTENANCE, "Snapshot") | (CARE, "History"))
     }
 
-    /// Whether a call may wait for others indefinitely, so that a stop of the server must end it.
+    /// Returns whether an RPC may block indefinitely, so that shutdown must abort it.
     pub(crate) fn is_endless(&self) -> bool {
         let waits = matches!((self.service, self.name), (LOCK, "Lock") | (ELECTION, "Campaign"));
         waits || self.kind.is_stream()
@@ -189,15 +187,15 @@ pub(crate) const ALL: &[Method] = &[
     },
 ];
 
-/// Splits the path of a call; `None` when it is not of the form `/service/method`.
+/// Splits a `/service/method` path. Returns `None` for any other form.
 pub(crate) fn names(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/')?.split_once('/')
 }
 
-/// Position of a method in [`ALL`].
+/// Returns the index in [`ALL`] of the method at `path`.
 pub(crate) fn position(path: &str) -> Option<usize> {
     let (service, name) = names(path)?;
-    // Some thirty short comparisons on average, most of which end at the length.
+    // About 30 short comparisons on average, most of which stop at the length.
     ALL.iter().position(|method| method.name == name && method.service == service)
 }
 
@@ -209,8 +207,7 @@ pub(crate) fn is_service(service: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// What is required of a caller before anything else is checked, and what is left to the
-    /// service. A method that is missing here has been forgotten.
+    /// Lists every method by access level, so that a new method forces an explicit decision.
     #[test]
     fn who_may_call_a_method_is_settled_for_each() {
         let of = |access: Access| {
@@ -220,7 +217,7 @@ mod tests {
         assert_eq!(of(Access::Open), ["Authenticate", "Check", "Watch"]);
         assert_eq!(of(Access::Needs(Standing::Anybody)), ["AuthStatus"]);
         assert_eq!(of(USER), ["LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "Status", "Show"]);
-        // Only the leader moves leadership, and it is up to date.
+        // MoveLeader runs only on the leader, whose auth state is up to date.
         let by_itself = ["Compact", "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader"];
         assert_eq!(of(ROOT), [&by_itself[..], &["Status", "Resolve", "Moment"]].concat());
         let by_quorum = ["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Downgrade"];
@@ -249,7 +246,7 @@ mod tests {
             "RoleRevokePermission",
         ];
         let of_queues = ["Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"];
-        // Only for root, which may also authenticate by a password in the request.
+        // Root only. Root may also authenticate with a password in the request.
         let of_regions =
             ["SetPriorities", "Failover", "Offline", "Online", "Configure", "ForceRecover"];
         let judged = [&of_keys[..], &of_leases, &of_auth, &of_queues, &of_regions].concat();

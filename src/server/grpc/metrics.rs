@@ -1,4 +1,4 @@
-//! What the gRPC edge counts, under the names that etcd's dashboards and alerts use.
+//! gRPC server metrics, under the names that etcd's dashboards and alerts use.
 
 mod clients;
 
@@ -18,7 +18,7 @@ use crate::{
 use base::telemetry::Histogram;
 pub(crate) use clients::Clients;
 
-/// Codes of the gRPC protocol under their names in etcd's metrics, in numeric order.
+/// The `grpc_code` label values, in numeric order.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -41,10 +41,10 @@ const CODES: [&str; 17] = [
 
 type Labels = Vec<(&'static str, &'static str)>;
 
-/// Counters of the edge; clones share them.
+/// The metrics of the gRPC layer. Cheap to clone.
 ///
-/// All counters of all methods exist from the start, at zero: a rate over one that appears with its
-/// first error would miss that error.
+/// Every counter of every method is initialized to 0, because `rate()` misses the first increment
+/// of a series that appears with it.
 #[derive(Clone)]
 pub struct Metrics {
     methods: Arc<[MethodCounters]>,
@@ -55,15 +55,15 @@ pub struct Metrics {
     proposals_failed: Counter,
 }
 
-/// `--metrics`.
+/// The value of `--metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
     Basic,
-    /// Also measures how long calls take.
+    /// Adds RPC latency histograms.
     Extensive,
 }
 
-/// Default upper bounds of Prometheus's clients, in seconds.
+/// The default buckets of Prometheus client libraries, in seconds.
 const HANDLING_SECS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// Counters of one method.
@@ -72,17 +72,17 @@ pub(crate) struct MethodCounters {
     pub(crate) messages_received: Counter,
     pub(crate) messages_sent: Counter,
     handled: Vec<Counter>,
-    /// From the start of the call to the end of its answer.
+    /// Latency from the start of the RPC to the end of its response.
     handling: Option<Histogram>,
 }
 
 impl MethodCounters {
     pub(crate) fn handled(&self, code: Code) -> &Counter {
-        // A code is a number from 0 to 16, one for each row of `CODES`.
+        // Codes range from 0 to 16, matching `CODES`.
         &self.handled[code as usize]
     }
 
-    /// The time at which a call begins, if it is measured.
+    /// Returns the current time if latency is being measured.
     pub(crate) fn begin(&self) -> Option<Instant> {
         self.handling.is_some().then(Instant::now)
     }
@@ -168,7 +168,7 @@ impl Metrics {
         );
     }
 
-    /// `position` is the index in [`method::ALL`].
+    /// Returns the counters of the method at `index` in [`method::ALL`].
     pub(crate) fn method(&self, position: usize) -> &MethodCounters {
         &self.methods[position]
     }
@@ -180,7 +180,7 @@ fn family(registry: &mut Registry, name: &str, help: &str) -> Family<Labels, Cou
     family
 }
 
-/// A [`Passage`] that counts.
+/// Wraps a [`RequestRouter`] with the pending and failed proposal metrics.
 #[derive(Clone)]
 pub(crate) struct Proposals {
     passage: Passage,
@@ -200,7 +200,7 @@ impl Proposals {
         let _pending = Pending::start(&self.metrics.proposals_pending);
         let outcome = self.passage.propose(permit.caller(), operation).await;
         match &outcome {
-            // A rejection is an answer.
+            // A rejection is a definite outcome, not a failed proposal.
             Ok(_)
             | Err(Error::Rejected(_) | Error::Source(source_client::Error::Refused { .. })) => {}
             Err(_) => {
@@ -211,7 +211,7 @@ impl Proposals {
     }
 }
 
-/// One proposal under way; it also ends when its client goes away.
+/// Counts a proposal as pending until dropped, which also covers cancellation.
 struct Pending<'a>(&'a Gauge);
 
 impl Pending<'_> {

@@ -1,4 +1,4 @@
-//! The Clusters service. Its answers have no revision: they are not about the key space.
+//! The `orrery.Clusters` migration service. Its response headers carry no revision.
 
 use tonic::{Request, Response, Status, async_trait};
 

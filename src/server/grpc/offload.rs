@@ -1,5 +1,5 @@
-//! Slow work goes to a thread of its own, where it holds up no other request: reads, and the
-//! encoding of large answers.
+//! Offloads slow reads and the encoding of large responses to the blocking pool, so that they do
+//! not delay other requests.
 
 use std::{
     pin::{Pin, pin},
@@ -23,21 +23,21 @@ use crate::{
     node::{self, Meter, measure, yield_cpu},
 };
 
-/// Bytes from which encoding an answer costs more than handing it to another thread.
+/// Response size above which encoding costs more than a thread handoff.
 const LARGE_BYTES: usize = 256 << 10;
 
-/// How long the read of a page keeps its turn. One that takes longer waits for the disk, or walks
-/// over much that it does not return, and must not hold up other lists.
+/// Maximum time for which a page read holds its permit. A slower read is waiting for the disk or
+/// skipping many rows, and must not delay other lists.
 const TURN_MAX: Duration = Duration::from_millis(5);
 
-/// Turns to read a page, one for each core.
+/// Permits for page reads, one per core.
 static TURNS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(thread::available_parallelism().map_or(1, usize::from)));
 
-/// Runs a read on a thread of its own, where it holds up no other request.
+/// Runs `read` on the blocking pool.
 ///
-/// Costs about ten microseconds, so reads of single keys do without. tokio limits the threads;
-/// further reads wait their turn.
+/// The handoff costs about 10 µs, so single-key reads run inline instead. Reads queue once tokio's
+/// thread limit is reached.
 pub(crate) async fn aside<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
@@ -48,13 +48,13 @@ pub(crate) async fn aside<T: Send + 'static>(
     }
 }
 
-/// As [`aside`], for the next page of a long answer. Pages take turns: if all lists read at once,
-/// all their pages would be sent at once, ahead of Raft's messages and of short answers.
+/// Like [`offload`], for the next page of a large response, with limited concurrency. If all lists
+/// read at once, all their pages would be sent ahead of Raft messages and small responses.
 pub(crate) async fn next_page<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, mvcc::Error> + Send + 'static,
 ) -> Result<T, Status> {
     let read = metered(read);
-    // A task, since the caller is polled only while its client reads, and would keep the turn.
+    // Spawn a task: the caller is polled only while its client reads, so it could pin the permit.
     let reading = tokio::spawn(async {
         let turn = TURNS.acquire().await;
         let mut reading = pin!(aside(read));
@@ -68,17 +68,17 @@ pub(crate) async fn next_page<T: Send + 'static>(
     AbortOnDropHandle::new(reading).await.map_err(|_| status::read_panicked())?
 }
 
-/// Lets a read count for the current request on whichever thread it runs.
+/// Attributes the work of `read` to the current request, whichever thread runs it.
 fn metered<T>(read: impl FnOnce() -> T) -> impl FnOnce() -> T {
     let meter = Meter::current();
     move || measure(meter.as_ref(), read)
 }
 
-/// Marks an answer for which [`encoded`] is worthwhile.
+/// Response extension that selects a response for [`encode_large`].
 #[derive(Clone, Copy)]
 struct Large;
 
-/// Wraps the answer, and marks it if it is large.
+/// Wraps `message` in a response, which is marked if it is large.
 pub(crate) fn answer<T: Message>(message: T) -> Response<T> {
     let is_large = message.encoded_len() > LARGE_BYTES;
     let mut response = Response::new(message);
@@ -88,9 +88,9 @@ pub(crate) fn answer<T: Message>(message: T) -> Response<T> {
     response
 }
 
-/// Encodes the body of an answer on another thread if the answer is marked as large.
+/// Encodes the body on the blocking pool if the response is marked as large.
 ///
-/// The calls of a connection are one task: those behind an answer of 50 MB would have to wait long.
+/// All RPCs of a connection share one task, which encoding a 50 MB response would stall.
 pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
     if response.extensions().get::<Large>().is_none() {
         return response;
@@ -112,9 +112,9 @@ pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Res
 
 type Frames = Vec<Result<Frame<Bytes>, axum::Error>>;
 
-/// A body whose frames all come at once.
+/// A body whose frames are all produced by one blocking task.
 struct Encoded {
-    /// `None` once the frames are there.
+    /// `None` once the task has finished.
     coming: Option<JoinHandle<Frames>>,
     frames: <Frames as IntoIterator>::IntoIter,
 }

@@ -1,5 +1,5 @@
-//! The queue for a lock or an election. Each contender has a key under its name, called by the
-//! lease; the oldest key wins, and goes when its lease ends.
+//! The wait queue of a lock or election. Each contender creates the key `<name>/<lease id>`. The
+//! key with the lowest create revision wins, and is deleted when its lease expires.
 
 use std::time::Duration;
 
@@ -25,11 +25,11 @@ use base::proto::{
     mvccpb::{KeyValue, event::EventType},
 };
 
-/// Time to live of the lease that the server makes for a caller that names none. As in etcd, it is
-/// not renewed: a caller that needs more time brings a lease.
+/// TTL of the lease granted to a caller that supplies none. As in etcd it is not kept alive, so a
+/// caller that needs longer must supply its own.
 const SESSION_TTL_SECS: i64 = 60;
 
-/// How long giving up a place may take, since a member that stops waits for it.
+/// Timeout for removing a cancelled waiter's key. Shutdown waits for the removal.
 const LEAVING: Duration = Duration::from_secs(5);
 
 pub(crate) struct Queue {
@@ -47,23 +47,23 @@ impl Queue {
         &self.client
     }
 
-    /// The key of the caller with this lease.
+    /// Returns the key of the contender with `lease`.
     pub(crate) fn key(&self, lease: i64) -> Bytes {
         [&self.prefix, name(lease).as_bytes()].concat().into()
     }
 
-    /// The request for the oldest key, which holds the lock or leads.
+    /// Builds the request for the oldest key, which is the lock owner or leader.
     pub(crate) fn oldest(&self) -> RangeRequest {
         self.one_by_creation(SortOrder::Ascend)
     }
 
-    /// The request for one key, in the shape that rate limits know as part of a lock.
+    /// Builds the request for one key, in the shape that the rate limiter classifies as a lock.
     pub(crate) fn entry(&self, key: &Bytes) -> RangeRequest {
         let range_end = [&key[..], &[0]].concat().into();
         RangeRequest { key: key.clone(), range_end, ..self.oldest() }
     }
 
-    /// Watches everything that happens in the queue from `revision` on.
+    /// Watches all keys of the queue from `revision`.
     pub(crate) fn watch(&self, revision: i64) -> WatchSession {
         self.client.watch(WatchCreateRequest {
             key: self.prefix.clone(),
@@ -73,8 +73,8 @@ impl Queue {
         })
     }
 
-    /// Runs the transaction that creates the caller's key or finds it. If the call is cancelled
-    /// meanwhile, the key does not stay behind as a place that nobody waits in.
+    /// Runs `txn`, which creates or finds the caller's key. Cancellation does not leave an orphaned
+    /// waiter key behind.
     pub(crate) async fn join(
         self,
         key: Bytes,
@@ -90,11 +90,11 @@ impl Queue {
         .await
     }
 
-    /// Returns when no key is left that is older than `created`. Waits for the youngest of them
-    /// first, so that each deletion wakes one waiting caller and not all.
+    /// Waits until all keys older than `created` are deleted. Watches the direct predecessor, so
+    /// that each deletion wakes only one waiter.
     async fn turn_of(&self, created: i64) -> Result<(), Status> {
         loop {
-            // This member has applied the creation, so it knows all earlier keys.
+            // A local read suffices: this member has applied `created`, and so all older keys.
             let before = self
                 .client
                 .range(RangeRequest {
@@ -120,15 +120,14 @@ impl Queue {
         }
     }
 
-    /// The end of the range of keys with the prefix.
+    /// Returns the range end of the prefix.
     fn end(&self) -> Bytes {
-        let (_, name) = self.prefix.split_last().expect("it ends with a slash");
+        let (_, name) = self.prefix.split_last().expect("prefix ends with a slash");
         [name, &[b'/' + 1]].concat().into()
     }
 }
 
-/// A lease as it is written in a key: hexadecimal, with a sign if needed, since any number is
-/// possible.
+/// Formats a lease id for a key: signed hexadecimal, since ids may be negative.
 fn name(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
@@ -143,8 +142,8 @@ fn deletion(key: Bytes, from: i64) -> WatchCreateRequest {
     }
 }
 
-/// Returns when a [`deletion`] was seen, or can't be seen because its first revision has been
-/// compacted meanwhile: the caller then has to look again.
+/// Waits until a [`delete_watch`] fires or is cancelled by compaction. Either way, the caller must
+/// read the queue again.
 async fn until_gone(mut session: WatchSession) -> Result<(), Status> {
     loop {
         let response = session.next_response().await.map_err(node::Error::from)?;
@@ -154,8 +153,8 @@ async fn until_gone(mut session: WatchSession) -> Result<(), Status> {
     }
 }
 
-/// A caller's place in the queue. It is given up when dropped, unless it is kept: when a client
-/// goes away, its call is dropped, and those behind it must not wait for its lease.
+/// A caller's key in the queue. Dropping it deletes the key unless [`Waiter::keep`] was called, so
+/// that later waiters need not wait for the lease of a disconnected client.
 pub(crate) struct Place {
     queue: Queue,
     key: Bytes,
@@ -166,19 +165,19 @@ pub(crate) struct Place {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnDrop {
     Keep,
-    /// A caller that is first has won, and only missed the answer. Its retry finds the key, and
-    /// must not lose it afterwards.
+    /// A caller that is first has won and only missed the response. Its retry will find the key,
+    /// which must not be deleted afterwards.
     LeaveUnlessFirst,
     Leave,
 }
 
 impl Place {
-    /// The revision at which the key was created.
+    /// Returns the create revision of the key.
     pub(crate) fn created(&self) -> i64 {
         self.created
     }
 
-    /// Returns when no older key is left.
+    /// Waits until all older keys are deleted.
     pub(crate) async fn turn(&mut self) -> Result<(), Status> {
         self.on_drop = OnDrop::Leave;
         self.queue.turn_of(self.created).await
@@ -191,8 +190,8 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        // Without a runtime the process is about to end; the place then ends with its lease, as
-        // after errors.
+        // No runtime means the process is exiting. The key then expires with its lease, as it does
+        // if the deletion fails.
         if self.on_drop == OnDrop::Keep || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
@@ -210,7 +209,7 @@ impl Drop for Place {
     }
 }
 
-/// Deletes a key if it is still the one that was created at `created`.
+/// Deletes `key` if its create revision is still `created`.
 pub(crate) async fn leave(client: Client, key: Bytes, created: i64) -> Result<TxnResponse, Status> {
     let compare = vec![created_at(&key, created)];
     let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
@@ -218,12 +217,12 @@ pub(crate) async fn leave(client: Client, key: Bytes, created: i64) -> Result<Tx
     client.txn(TxnRequest { compare, success, failure: Vec::new() }).await
 }
 
-/// The lease of a caller's session: the one that it names, or a new one for 0.
+/// Returns `lease`, or grants a session lease if it is 0.
 pub(crate) async fn session(client: &Client, lease: i64) -> Result<i64, Status> {
     if lease == 0 { client.grant(SESSION_TTL_SECS).await } else { Ok(lease) }
 }
 
-/// Compares the revision at which a key was created; 0 stands for a key that does not exist.
+/// Builds a comparison on the create revision of `key`; 0 means that the key does not exist.
 pub(crate) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -247,7 +246,7 @@ pub(crate) fn only(key: &Bytes) -> RangeRequest {
     RangeRequest { key: key.clone(), ..RangeRequest::default() }
 }
 
-/// What the n-th operation of a transaction found.
+/// Returns the first key read by the `nth` operation of a transaction.
 pub(crate) fn found(txn: &TxnResponse, nth: usize) -> Option<&KeyValue> {
     match txn.responses.get(nth)?.response.as_ref()? {
         Response::ResponseRange(range) => range.kvs.first(),
@@ -257,14 +256,12 @@ pub(crate) fn found(txn: &TxnResponse, nth: usize) -> Option<&KeyValue> {
     }
 }
 
-/// The revision at which a caller's key was created: by this transaction, or earlier if it found
-/// the key.
+/// Returns the create revision of the caller's key, whether `txn` created or found it.
 fn joined_at(txn: &TxnResponse) -> i64 {
     let now = txn.header.as_ref().map_or(0, |header| header.revision);
     if txn.succeeded { now } else { found(txn, 0).map_or(now, |own| own.create_revision) }
 }
 
-/// Whether an event is a put.
 pub(crate) fn is_put(event: &SharedEvent) -> bool {
     event.r#type() == EventType::Put
 }
@@ -317,7 +314,7 @@ mod tests {
         let wait = |from| until_gone(hub.watch(deletion("q/1".into(), from)));
         assert!(wait(3).now_or_never().unwrap().is_ok());
         assert!(wait(4).now_or_never().is_none());
-        // Compacted revisions are not waited for; the store has the answer.
+        // A compacted start revision ends the wait, and the caller rereads the store.
         memory.compact(Revision::from_wire(4).unwrap());
         assert!(wait(3).now_or_never().unwrap().is_ok());
     }

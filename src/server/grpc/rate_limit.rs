@@ -1,4 +1,4 @@
-//! The Throughput service. Its answers have no revision: they are not about the key space.
+//! The `orrery.Throughput` rate limit service. Its response headers carry no revision.
 
 use tonic::{Request, Response, Status, async_trait};
 

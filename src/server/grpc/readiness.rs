@@ -1,4 +1,4 @@
-//! Which calls a member serves in its present role and state, whoever makes them.
+//! Caller-independent checks of whether this member can serve an RPC in its current role and state.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
     node::Serves,
 };
 
-/// Whether this member may serve a call in its present state.
+/// Checks RPCs against the member's serving mode and leader state.
 #[derive(Clone)]
 pub(crate) struct Readiness {
     pub(crate) leadership: Leadership,
@@ -42,7 +42,7 @@ impl Readiness {
         Ok(())
     }
 
-    /// For requests that a learner may not answer.
+    /// Fails unless this member serves all RPCs. For requests that a learner must not serve.
     pub(crate) fn voter_only(&self) -> Result<(), Refusal> {
         match (self.serves)() {
             Serves::Everybody => Ok(()),

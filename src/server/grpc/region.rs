@@ -1,4 +1,4 @@
-//! The Regions service. Its answers have no revision: they are not about the key space.
+//! The Regions service. Its response headers carry no revision, as it does not touch the key space.
 
 use tonic::{Request, Response, Status, async_trait};
 
@@ -20,7 +20,7 @@ pub(crate) struct Regions {
     header: Header,
 }
 
-/// The service over the handles of a node; `largest` is the limit for requests, in bytes.
+/// Builds the service. `max_len` is the request size limit in bytes.
 pub(crate) fn service(node: &Node, header: &Header, largest: usize) -> RegionsServer<Regions> {
     let regions = Regions {
         regions: node.regions.clone(),

@@ -1,6 +1,6 @@
-//! For clients that prefer an error to an answer from a member without a leader.
+//! Support for etcd's `WithRequireLeader`: fails RPCs on a member that has no leader.
 //!
-//! They say so in the metadata, `hasleader: true`; kube-apiserver does for its watches.
+//! Clients opt in with the metadata `hasleader: true`, as kube-apiserver does for its watches.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,15 +10,15 @@ use tokio::time::timeout;
 use crate::grpc::http_header;
 use base::{sync::watch, types::MemberId};
 
-/// Election timeouts for which a stream outlives its leader. A new election takes about one, and
-/// opening a new stream costs more than waiting.
+/// Election timeouts for which a stream survives without a leader. An election takes about 1, and
+/// reopening the stream costs more than waiting.
 const STREAM_PATIENCE: u32 = 3;
 
-/// Tells whether there is a leader.
+/// Tracks whether this member has a leader.
 #[derive(Clone)]
 pub(crate) struct Leadership {
     leader: watch::Receiver<Option<MemberId>>,
-    /// The election timeout in force.
+    /// Returns the active election timeout.
     election_timeout: Arc<dyn Fn() -> Duration + Send + Sync>,
 }
 
@@ -34,7 +34,7 @@ impl Leadership {
         self.leader.borrow().is_some()
     }
 
-    /// Resolves once there has been no leader for three election timeouts.
+    /// Resolves once there has been no leader for [`GRACE_ELECTIONS`] election timeouts.
     pub(crate) fn lost_leader(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut leader = self.leader.clone();
         let election_timeout = self.election_timeout.clone();
@@ -46,12 +46,12 @@ impl Leadership {
                     return;
                 }
             }
-            // The node is gone, so no leader can be announced any more.
+            // The node has stopped, so there will never be a leader again.
         }
     }
 }
 
-/// Whether the client asks for a leader.
+/// Returns whether the request requires a leader.
 pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
     http_header::find(headers, "hasleader").is_some_and(|value| value == "true")
 }

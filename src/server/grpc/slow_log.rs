@@ -1,4 +1,4 @@
-//! The last calls that this process has logged as slow, for people who look at its page.
+//! The most recent slow RPCs of this process, for the web UI.
 
 use std::{
     collections::VecDeque,
@@ -8,7 +8,7 @@ use std::{
 
 const KEPT: usize = 10;
 
-/// Characters of a request that are kept.
+/// Maximum characters retained per request.
 const CONTENT_MAX: usize = 160;
 
 static LAST: Mutex<VecDeque<SlowCall>> = Mutex::new(VecDeque::new());
@@ -18,7 +18,7 @@ pub(crate) struct SlowCall {
     pub(crate) unix_ms: i64,
     pub(crate) method: &'static str,
     pub(crate) took: Duration,
-    /// As in the log: keys, and the sizes of values.
+    /// The request as logged: keys and value sizes.
     pub(crate) content: String,
 }
 
@@ -30,7 +30,7 @@ pub(super) fn note(method: &'static str, took: Duration, content: &str) {
     last.truncate(KEPT);
 }
 
-/// The newest first.
+/// Returns the recent slow RPCs, newest first.
 pub(crate) fn slow_calls() -> Vec<SlowCall> {
     LAST.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }

@@ -1,4 +1,4 @@
-//! A saved file on its way to a client.
+//! Streams a snapshot file to a client.
 
 use std::time::Instant;
 
@@ -10,10 +10,10 @@ use tracing::info;
 use crate::node::Saved;
 use base::proto::etcdserverpb::SnapshotResponse;
 
-/// Chunks that are read ahead: enough for the disk and the network to work at the same time.
+/// Chunks to read ahead: enough to overlap disk and network I/O.
 const CHUNKS_AHEAD: usize = 32;
 
-/// The messages of Maintenance.Snapshot. Reading ends when the client stops listening.
+/// Returns the response stream of Maintenance.Snapshot. Reading stops when the client disconnects.
 pub(crate) fn stream(mut saved: Saved) -> ReceiverStream<Result<SnapshotResponse, Status>> {
     let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {

@@ -1,5 +1,5 @@
-//! What is logged about each unary call at debug level, and about slow ones always, in etcd's
-//! words.
+//! Request logging: every unary RPC at debug level, and slow ones always. The formatting is
+//! hand-written to match etcd's log lines.
 
 use std::{
     fmt::Write,
@@ -31,7 +31,7 @@ use base::{
 
 pub(crate) const KV: &str = "etcdserverpb.KV";
 
-/// A call under way.
+/// Times one RPC for the request log.
 pub(crate) struct Call {
     start: Instant,
     remote: Option<SocketAddr>,
@@ -39,7 +39,7 @@ pub(crate) struct Call {
     method: &'static str,
 }
 
-/// What is logged about a call; -1 stands for what is not counted.
+/// The logged fields of an RPC; -1 means not counted.
 struct Stats {
     request_count: i64,
     request_size: i64,
@@ -68,7 +68,7 @@ impl Call {
         Call::start((KV, method), remote(request.extensions()))
     }
 
-    /// Ends a call for which nothing is counted.
+    /// Logs an RPC that has no request or response statistics.
     pub(crate) fn end(self, slow: Duration) {
         self.tell(slow, || UNCOUNTED);
     }
@@ -105,7 +105,7 @@ impl Call {
                 )
             };
         }
-        // As in etcd, the level depends on what is logged at all.
+        // As in etcd, even a slow RPC is logged at debug level if that is enabled.
         if is_told {
             line!(debug);
         } else {
@@ -113,7 +113,7 @@ impl Call {
         }
     }
 
-    /// Logs a slow read that this member has answered by itself.
+    /// Logs a local read that took longer than `slow`.
     fn tell_slow_read(
         &self,
         slow: Duration,
@@ -141,7 +141,7 @@ impl Call {
     }
 }
 
-/// The KV service, with a log line for each call that needs one.
+/// The KV service with request logging.
 #[derive(Clone)]
 pub(crate) struct Told {
     pub(crate) kv: Kv,
@@ -291,7 +291,7 @@ fn txn_answer(answer: &Response<TxnResponse>) -> String {
     format!("responses:<{}> size:{}", counts.join(" "), large_response::bytes(answer))
 }
 
-/// Fields that are not empty, in protobuf's text format.
+/// Writes non-default fields in protobuf text format.
 #[derive(Default)]
 struct Text(String);
 
@@ -336,7 +336,7 @@ fn range_text(range: &RangeRequest) -> String {
     text.0
 }
 
-/// Values are private, so they are left out.
+/// Formats a put without its value, which may be sensitive.
 fn put_text(put: &PutRequest) -> String {
     let text = Text::default()
         .bytes("key", &put.key)
@@ -382,7 +382,7 @@ fn operation_text(operation: &RequestOp) -> String {
         Some(request_op::Request::RequestDeleteRange(delete)) => {
             format!("request_delete_range:<{}>", delete_text(delete))
         }
-        // The nesting is limited where messages are read.
+        // The decoder bounds the recursion depth.
         Some(request_op::Request::RequestTxn(txn)) => format!("request_txn:<{}>", txn_text(txn)),
         None => String::new(),
     }

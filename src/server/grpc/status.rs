@@ -1,7 +1,8 @@
-//! Our errors as gRPC statuses: the only place that knows both.
+//! Maps server errors to gRPC statuses. No other module creates a status.
 //!
-//! Codes and texts are part of the protocol. clientv3 recognises an error by its text and retries
-//! by its code, so a failure that may have been applied must never look like one that was not.
+//! Codes and messages are part of the protocol (`tests/golden/errors.txt`). clientv3 identifies an
+//! error by its message and retries by its code, so a write that may have been applied must never
+//! look like one that was not.
 
 mod auth;
 mod migration;
@@ -22,7 +23,7 @@ use crate::{
 };
 use base::types::Revision;
 
-/// Ends a stream well, with these trailers.
+/// Returns an OK status that ends a stream with `trailers`.
 pub(crate) fn done(trailers: MetadataMap) -> Status {
     Status::with_metadata(Code::Ok, "", trailers)
 }
@@ -36,8 +37,8 @@ impl From<node::Error> for Status {
             Error::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
             Error::LeaderChanged => (Code::Unavailable, "etcdserver: leader changed"),
             Error::Timeout => (Code::Unavailable, "etcdserver: request timed out"),
-            // Without a leader, etcd's Raft does not accept a proposal; the deadline that ends the
-            // wait has no message of its own.
+            // Without a leader, etcd's Raft blocks the proposal until the context expires, and etcd
+            // returns the plain context error.
             Error::NotProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
             Error::TimeoutLeaderFail => (
                 Code::Unavailable,
@@ -47,12 +48,12 @@ impl From<node::Error> for Status {
                 Code::Unavailable,
                 "etcdserver: request timed out, possibly due to connection lost",
             ),
-            // etcd has no message for this.
+            // etcd has no equivalent.
             Error::UnknownToSome => (
                 Code::FailedPrecondition,
-                "etcdserver: not all members know this kind of request; upgrade those of an older release",
+                "etcdserver: request is not supported by all members; upgrade those on an older release",
             ),
-            // etcd means ResourceExhausted, but what it sends carries no code.
+            // etcd defines this as ResourceExhausted, but sends it without a code.
             Error::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
             Error::RequestTooLarge => REQUEST_TOO_LARGE,
             Error::TooStale(age) => return too_stale(age),
@@ -61,7 +62,7 @@ impl From<node::Error> for Status {
             Error::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
             Error::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
             Error::BadTransferee => (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
-            // etcd has no status for this one; an error without a status is sent as Unknown.
+            // etcd maps this error to no status, so it is sent as Unknown.
             Error::TransferTimeout => {
                 (Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
             }
@@ -69,20 +70,20 @@ impl From<node::Error> for Status {
                 Code::FailedPrecondition,
                 "etcdserver: can only promote a learner member which is in sync with leader",
             ),
-            // etcd's message is that of the system call that failed.
+            // etcd passes on the error of the failed system call.
             Error::NoRoomToDefragment => (Code::Unknown, "no space left on device"),
             Error::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
-            // etcd has no statuses for these two.
+            // etcd maps these two errors to no status.
             Error::PasswordTooLong => (Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
             Error::VerifyOnly => {
                 (Code::Unknown, "auth: token signing attempted with verify-only key")
             }
             Error::Storage(error) => of_storage(&error),
             Error::NoRoomToSave => {
-                (Code::ResourceExhausted, "etcdserver: no room on the disk to save a snapshot")
+                (Code::ResourceExhausted, "etcdserver: not enough disk space to save a snapshot")
             }
             Error::Save(error) => of_storage(&error),
-            // Not an error of etcd's, so it has a message of its own.
+            // etcd has no equivalent.
             Error::NotRecovered(why) => {
                 return Status::new(Code::FailedPrecondition, why.to_string());
             }
@@ -105,7 +106,7 @@ const COMPACTED: (Code, &str) =
 const FUTURE_REVISION: (Code, &str) =
     (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision");
 
-/// Another member may be fresher, so the client may ask there.
+/// Unavailable, so that the client retries on another member, which may be fresher.
 fn too_stale(age: Option<Duration>) -> Status {
     let why = match age {
         Some(age) => format!("this member's state may be {} ms old", age.as_millis()),
@@ -152,7 +153,7 @@ fn of_rejection(rejection: &Rejection) -> Status {
         }
         Rejection::Connection(rejection) => return made(migration::of_rejection(rejection)),
         Rejection::Malformed(what) => {
-            tracing::error!(what, "a command that makes no sense came through the checks");
+            tracing::error!(what, "malformed command passed validation");
             (Code::Internal, "etcdserver: malformed command")
         }
     };
@@ -167,7 +168,7 @@ fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
         Rejection::PeerUrlExists => {
             (Code::FailedPrecondition, "etcdserver: Peer URLs already exists")
         }
-        // etcd means FailedPrecondition, but what it sends carries no code.
+        // etcd defines this as FailedPrecondition, but sends it without a code.
         Rejection::NotEnoughStarted => {
             (Code::Unknown, "etcdserver: re-configuration failed due to not enough started members")
         }
@@ -187,20 +188,20 @@ fn of_cluster(rejection: &membership::Rejection) -> (Code, &'static str) {
             "etcdserver: no other voter holds keys, only witnesses; add one that does, and wait until \
              it has started",
         ),
-        // These answer a member, never a client: etcd has no messages for them.
-        Rejection::Votes(_) => (Code::FailedPrecondition, "etcdserver: the member votes"),
+        // Only members' own proposals get these. etcd has no equivalents.
+        Rejection::Votes(_) => (Code::FailedPrecondition, "etcdserver: member is a voter"),
         Rejection::OtherIncarnation(_) => {
-            (Code::FailedPrecondition, "etcdserver: the member's data directory is another one")
+            (Code::FailedPrecondition, "etcdserver: member has a different data directory")
         }
-        // Answers a leader, never a client.
+        // Only the leader's own proposals get these.
         Rejection::VersionChanged => {
             (Code::FailedPrecondition, "etcdserver: the cluster version has changed")
         }
         Rejection::TimingChanged => {
-            (Code::FailedPrecondition, "etcdserver: the timing of elections has changed")
+            (Code::FailedPrecondition, "etcdserver: the election timing has changed")
         }
         Rejection::FormatUnasked => {
-            (Code::FailedPrecondition, "etcdserver: not all members were asked for their format")
+            (Code::FailedPrecondition, "etcdserver: format not confirmed by all members")
         }
         Rejection::VersionUnknown => {
             (Code::FailedPrecondition, "etcdserver: cluster version not found during downgrade")
@@ -225,10 +226,9 @@ fn of_mvcc(error: &mvcc::Error) -> (Code, &'static str) {
     }
 }
 
-/// Not retryable: the client cannot know whether another member has the same trouble. The details
-/// stay in our log.
+/// Not retryable, since other members may have the same failure. The details are only logged.
 fn of_storage(error: &dyn std::fmt::Display) -> (Code, &'static str) {
-    tracing::error!(%error, "a request failed on this member's store");
+    tracing::error!(%error, "request failed with a storage error");
     (Code::Internal, "etcdserver: storage failure")
 }
 
@@ -317,7 +317,7 @@ impl From<Refusal> for Status {
     }
 }
 
-/// None of these is etcd's: its clients do not ask for a consistency.
+/// etcd has no consistency headers, and so no equivalent errors.
 impl From<Wrong> for Status {
     fn from(wrong: Wrong) -> Status {
         let code = match wrong {
@@ -335,7 +335,7 @@ impl From<Wrong> for Status {
     }
 }
 
-/// etcd has no statuses for these; errors without a status are sent as Unknown.
+/// etcd maps these errors to no status, so they are sent as Unknown.
 impl From<Refused> for Status {
     fn from(refused: Refused) -> Status {
         let text = match refused {
@@ -348,13 +348,13 @@ impl From<Refused> for Status {
     }
 }
 
-/// What locks and elections return for an error of another service. etcd calls the other services
-/// through a client of its own, whose errors keep their texts and lose their codes.
+/// Converts an error that Lock or Election got from another service. etcd calls those through an
+/// in-process client, which keeps the message but loses the code.
 pub(crate) fn from_within(status: Status) -> Status {
     Status::new(Code::Unknown, status.message())
 }
 
-/// Why a watch is not opened or does not continue. etcd puts the whole status into the text here.
+/// Formats `status` as a watch's `cancel_reason`. As in etcd, it includes the code.
 pub(crate) fn as_reason(status: &Status) -> String {
     let code = match status.code() {
         Code::InvalidArgument => "InvalidArgument",
@@ -365,19 +365,18 @@ pub(crate) fn as_reason(status: &Status) -> String {
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
-/// What ended the body of a request: a refusal of ours, or a connection error.
+/// Converts a request body error: a rejection by the interceptor, or a connection error.
 pub(crate) fn of_body(error: axum::Error) -> Status {
     Status::from_error(error.into_inner())
 }
 
-/// The error for an answer that is too large for any message, in the words of the library that
-/// encodes the others.
+/// Returns the error for a response that exceeds gRPC's maximum message size. Matches tonic's.
 pub(crate) fn answer_too_large(bytes: usize) -> Status {
     let text = format!("Cannot return body with more than 4GB of data but got {bytes} bytes");
     Status::new(Code::ResourceExhausted, text)
 }
 
-/// The answer if a read's task panicked: this is our bug, and the panic is in the log.
+/// Returns the error for a read task that panicked. That is a bug, and the panic has been logged.
 pub(crate) fn read_panicked() -> Status {
     Status::new(Code::Internal, "etcdserver: the read failed")
 }

@@ -1,5 +1,5 @@
-//! A span for each call whose trace is recorded, with the names and attributes that etcd gives it:
-//! those of OpenTelemetry's conventions for gRPC.
+//! Creates a span for each traced RPC. As in etcd, names and attributes follow the OpenTelemetry
+//! conventions for gRPC.
 
 use std::{
     pin::Pin,
@@ -21,8 +21,8 @@ use tracing::{Instrument, Span};
 use super::method;
 use base::telemetry::traces;
 
-/// See [`super::Ways::traced`]. Calls to services that are not traced do not pass through this at
-/// all.
+/// Adds the tracing layer; see [`super::GrpcRoutes::traced`]. With tracing disabled, the layer is
+/// not installed at all.
 pub(super) fn traced(services: Router, rate: u32) -> Router {
     services.layer(from_fn_with_state(rate, pass))
 }
@@ -30,7 +30,7 @@ pub(super) fn traced(services: Router, rate: u32) -> Router {
 async fn pass(State(rate): State<u32>, request: Request, next: Next) -> Response {
     let Some(span) = begin(&request, rate) else { return next.run(request).await };
     let response = next.run(request).instrument(span.clone()).await;
-    // An error without a body has its status in the headers.
+    // A trailers-only response has its status in the headers.
     if let Some(status) = Status::from_header_map(response.headers()) {
         note(&span, &status);
         traces::end(span);
@@ -50,8 +50,7 @@ fn begin(request: &Request, rate: u32) -> Option<Span> {
     Some(span)
 }
 
-/// Records the outcome of the call. By the conventions, a client's mistake is not a failure of the
-/// server.
+/// Records the RPC's status. By the conventions, client errors do not mark the span as failed.
 fn note(call: &Span, status: &Status) {
     traces::set(call, "rpc.response.status_code", name(status.code()));
     match status.code() {
@@ -97,12 +96,12 @@ fn name(code: Code) -> &'static str {
     }
 }
 
-/// The body of an answer. The call ends with it, or when it is dropped early.
+/// A response body that ends the RPC's span when it completes or is dropped.
 struct Answer {
     body: Body,
     /// `None` once the outcome is known.
     call: Option<Span>,
-    /// Held until the answer ends.
+    /// The child span for sending the response.
     answer: Span,
 }
 
@@ -117,7 +116,7 @@ impl Answer {
     }
 
     fn end(&mut self, call: Span) {
-        // The parts of a span must end before it does.
+        // Child spans must end before their parent.
         traces::end(std::mem::replace(&mut self.answer, Span::none()));
         traces::end(call);
     }

@@ -1,6 +1,7 @@
-//! What is wrong with a request and can be seen without looking at the store.
+//! Stateless request validation.
 //!
-//! The checks and their order are etcd's, so that of two faults the same one is reported.
+//! The checks and their order match etcd's exactly, so a request with two faults gets the same
+//! error.
 
 mod overlap;
 
@@ -17,27 +18,27 @@ use base::{
     types::Version,
 };
 
-/// How deeply transactions may be nested. Each is two messages deep and the decoder reads at most
-/// 100, even when the transaction comes out of the log as a part of its command: one that got in
-/// and can't be read there would end every member. etcd's decoder goes deeper, and its only limit
-/// is `max-txn-ops`.
+/// Maximum transaction nesting. Each level is 2 messages deep, and the decoder's limit of 100 also
+/// applies when the transaction is read from the log inside its command. An accepted transaction
+/// that failed to decode there would stop every member. etcd's decoder goes deeper, so its only
+/// limit is `max-txn-ops`.
 const NESTED_MAX: usize = 32;
 
-/// etcd measures not the request but its log entry, which holds it in a field (1 byte for its tag,
-/// plus its length) next to a header: tag and length (3), the tag of an id (1), and the id. The id
-/// has nine or ten bytes, depending on the member; nine is used here, so that nothing is refused
-/// that some etcd accepts.
+/// etcd limits the size of the log entry, not the request. The entry holds the request in a field
+/// (1 tag byte, plus the length) and a header: tag and length (3), the id's tag (1), and the id.
+/// The id takes 9 or 10 bytes depending on the member. Using 9 accepts every request that any etcd
+/// accepts.
 const ENTRY_OVERHEAD_BYTES: usize = 1 + 3 + 1 + 9;
 
-/// Why a request is invalid, whatever the store holds.
+/// A validation error, independent of the store's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Invalid {
     EmptyKey,
-    /// An empty operation in a transaction. etcd answers it with "key not found".
+    /// An empty operation in a transaction. etcd reports it as "key not found".
     EmptyOperation,
-    /// Given with `ignore_value`.
+    /// A value together with `ignore_value`.
     ValueProvided,
-    /// Given with `ignore_lease`.
+    /// A lease together with `ignore_lease`.
     LeaseProvided,
     TooManyOperations,
     /// Two operations that can both run change the same key.
@@ -69,7 +70,7 @@ pub(crate) fn range(request: &RangeRequest) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Chunks can only be cut from keys in ascending order with nothing filtered out.
+/// Streaming requires ascending key order and no revision filters.
 pub(crate) fn range_stream(request: &RangeRequest) -> Result<(), Invalid> {
     range(request)?;
     // As in etcd, a target without an order is accepted.
@@ -102,19 +103,19 @@ pub(crate) fn delete_range(
     size(request, settings)
 }
 
-/// The size is checked only if the transaction goes through the log: see [`size`].
+/// Does not check the [`size`], which is limited only for transactions that go through the log.
 pub(crate) fn txn(request: &TxnRequest, settings: &Settings) -> Result<(), Invalid> {
     txn_fields(request, settings.max_txn_ops, NESTED_MAX)?;
     overlap::check(&request.success)?;
     overlap::check(&request.failure)
 }
 
-/// Any revision is valid here: the store decides what to answer.
+/// Accepts any revision; the store checks it.
 pub(crate) fn compact(request: &CompactionRequest, settings: &Settings) -> Result<(), Invalid> {
     size(request, settings)
 }
 
-/// Times below the minimum, negative ones too, are raised to it later.
+/// Accepts TTLs below the minimum, even negative ones. The proposer raises them.
 pub(crate) fn lease_grant(request: &LeaseGrantRequest) -> Result<(), Invalid> {
     match u64::try_from(request.ttl) {
         Ok(secs) if secs > lease::TTL_MAX.as_secs() => Err(Invalid::LeaseTtlTooLarge),
@@ -170,8 +171,8 @@ fn delete_range_fields(request: &DeleteRangeRequest) -> Result<(), Invalid> {
     if request.key.is_empty() { Err(Invalid::EmptyKey) } else { Ok(()) }
 }
 
-/// `allowance` is how many operations a level may have; a nested transaction gets what its parent
-/// left. `depth` is how much deeper transactions may be nested.
+/// `max_ops` limits the operations at this level; a nested transaction gets the remainder. `depth`
+/// is the remaining nesting allowed.
 fn txn_fields(request: &TxnRequest, allowance: usize, depth: usize) -> Result<(), Invalid> {
     let TxnRequest { compare, success, failure } = request;
     let used = compare.len().max(success.len()).max(failure.len());
@@ -196,7 +197,7 @@ fn operation_fields(operation: &RequestOp, allowance: usize, depth: usize) -> Re
     }
 }
 
-/// For everything that goes through the log. Reads may be as large as a message.
+/// Enforces `max-request-bytes` on a proposal. Reads are limited only by the message size.
 pub(crate) fn size(request: &impl Message, settings: &Settings) -> Result<(), Invalid> {
     let length = request.encoded_len();
     if ENTRY_OVERHEAD_BYTES + length_delimiter_len(length) + length > settings.max_request_bytes {

@@ -1,7 +1,7 @@
-//! The version of etcd that this server replaces.
+//! The etcd version that this server reports.
 //!
-//! Clients enable features by it: kube-apiserver asks for watch progress only if a server's
-//! `Status.version` is new enough.
+//! Clients gate features on it: kube-apiserver requests watch progress only if `Status.version` is
+//! recent enough.
 
-/// The protocol that the server understands: that of etcd 3.7.
+/// The server implements the etcd 3.7 API.
 pub const SERVER: &str = "3.7.0";

@@ -1,8 +1,7 @@
-//! The Watch service: connects the requests and responses of a stream to the watch hub.
+//! The Watch service: connects a gRPC stream to the watch hub.
 //!
-//! A stream's responses are made when its connection takes them. A client that does not read costs
-//! nothing but its position: the hub drops its queue, and it reads from the store when it
-//! continues.
+//! Responses are produced only when the connection can take them. A client that stops reading costs
+//! only its position: the hub drops its queue, and it catches up from the store when it resumes.
 
 mod split_stream;
 
@@ -40,11 +39,11 @@ use base::{
     types::KeyRange,
 };
 
-/// The shortest interval between progress notifications that is accepted, as in etcd.
+/// Minimum progress notification interval, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Different interval lengths, up to a tenth longer, so that streams opened together do not all end
-/// their intervals at once.
+/// Number of jitter steps, which lengthen the interval by up to 10% so that streams opened together
+/// do not all notify at once.
 const PROGRESS_SPREAD: u32 = 16;
 
 #[derive(Clone)]
@@ -55,9 +54,9 @@ pub(crate) struct Watch {
     header: Header,
     levels: Levels,
     admission: Admission,
-    /// Responses to clients that accept fragments stay below this.
+    /// Maximum response size for watchers that accept fragments.
     response_bytes_max: usize,
-    /// After this time, an idle watcher that asked for it is told its progress.
+    /// Interval of progress notifications to idle watchers that requested them.
     progress_interval: Duration,
     opened: Arc<AtomicU32>,
 }
@@ -87,7 +86,8 @@ impl watch_server::Watch for Watch {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         self.passage.check_readable()?;
-        // Watching from now on begins with a state as fresh as the client asks for.
+        // A watch from the current revision must start from a state as fresh as the client
+        // requires.
         self.levels.of_stream(&request).await?.reach(&self.reader).await?;
         let session = self.hub.open(self.response_bytes_max);
         let opened = self.opened.fetch_add(1, Ordering::Relaxed);
@@ -100,7 +100,7 @@ impl watch_server::Watch for Watch {
         let has_sides = sides.is_some();
         let judge = async move |create: &WatchCreateRequest| {
             judge(&admission, &who, create).await?;
-            // This member may not have known of a prefix when the stream was opened.
+            // A prefix migration may have been applied since the stream was opened.
             if has_sides { Ok(()) } else { Ok(passage.check_here(create)?) }
         };
         let responses = responses((session, sides), request.into_inner(), interval, fill, judge);
@@ -108,7 +108,7 @@ impl watch_server::Watch for Watch {
     }
 }
 
-/// Ticks at the end of each progress notification interval of the n-th stream.
+/// Returns the jittered progress notification timer of the `nth` stream.
 fn interval(period: Duration, nth: u32) -> Interval {
     let period = period + period / 10 * (nth % PROGRESS_SPREAD) / PROGRESS_SPREAD;
     let mut interval = time::interval_at(Instant::now() + period, period);
@@ -116,33 +116,33 @@ fn interval(period: Duration, nth: u32) -> Interval {
     interval
 }
 
-/// Admits a watcher.
+/// Runs admission for a new watcher.
 async fn judge(
     admission: &Admission,
     who: &Who,
     create: &WatchCreateRequest,
 ) -> Result<(), Status> {
-    // Refused for another reason, which takes precedence.
+    // The hub rejects a negative revision, and that error takes precedence.
     if create.start_revision < 0 {
         return Ok(());
     }
-    // An empty key stands for the smallest one.
+    // An empty key means the smallest key.
     let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
     let range = KeyRange::from_wire(key, create.range_end.clone());
     Ok(admission.admit_watcher(who, create, &range).await?)
 }
 
-/// The state of a stream.
+/// The state of one watch stream.
 struct Serving<R, J> {
     session: WatchSession,
     sides: Option<Box<Sides>>,
-    /// `None` once the client has sent its last request; it still receives responses.
+    /// `None` once the client has half-closed the stream; it still receives responses.
     requests: Option<R>,
     interval: Interval,
     judge: J,
 }
 
-/// The responses of one stream, which ends when it is dropped or with an error.
+/// Returns the response stream, which runs until it fails or is dropped.
 fn responses<R, F, J>(
     (session, sides): (WatchSession, Option<Box<Sides>>),
     requests: R,
@@ -156,7 +156,7 @@ where
     J: AsyncFn(&WatchCreateRequest) -> Result<(), Status>,
 {
     let serving = Serving { session, sides, requests: Some(requests), interval, judge };
-    // Boxed, since it is moved several times for each round.
+    // Boxed because the state is moved several times per batch.
     let mut rounds = Box::pin(stream::unfold(Some(Box::new(serving)), async |serving| {
         let mut serving = serving?;
         let round = serving.next_responses().await;
@@ -164,8 +164,8 @@ where
         Some((round, rest))
     }));
     let mut round = VecDeque::new();
-    // The last response, and since when the connection has been busy with it: it asks for the next
-    // one when it has room again.
+    // The last response yielded, and when. The connection polls again once it has capacity, which
+    // gives the send time.
     let mut given: Option<(Watched, Instant)> = None;
     stream::poll_fn(move |context| {
         let mut now = Instant::now();
@@ -180,9 +180,10 @@ where
                 given = Some((content(&response), now));
                 return Poll::Ready(Some(Ok(response)));
             }
-            // An idle stream keeps no memory for responses.
+            // Free the buffer, so that an idle stream holds no memory.
             round = VecDeque::new();
-            // No more requests are read from a client that does not take its responses.
+            // Requests are read only here, so a client that does not read responses gets
+            // backpressure.
             match ready!(rounds.poll_next_unpin(context)) {
                 Some(Ok(next)) => (round, now) = (next, Instant::now()),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
@@ -240,7 +241,7 @@ where
         };
         match (refused, &mut self.sides, request.request_union) {
             (Some(status), ..) => self.session.refuse(status::as_reason(&status)),
-            // Boxed: it is large and rare.
+            // Boxed because the future is large and rarely needed.
             (None, Some(sides), Some(asked)) => {
                 Box::pin(sides.request(asked, &mut self.session)).await?
             }
@@ -250,7 +251,7 @@ where
     }
 }
 
-/// Waits for ever on a stream that has nothing to do with a source.
+/// Returns the next response from the source cluster. Never resolves if the stream is not split.
 async fn next_there(sides: &mut Option<Box<Sides>>) -> Result<WatchResponse, node::Error> {
     match sides {
         Some(sides) => Box::pin(sides.next_there()).await,

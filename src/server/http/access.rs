@@ -1,5 +1,5 @@
-//! What every request for a page passes through first: `--host-whitelist`, `--cors`, and the
-//! correction of odd paths. gRPC calls do not come through here.
+//! Middleware for all non-gRPC requests: `--host-whitelist`, `--cors` and path normalization.
+//! Hand-written to behave as etcd's access controller and Go's `http.ServeMux` do.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +13,7 @@ use tower::ServiceExt;
 
 use crate::{grpc::CommonName, http::text};
 
-/// Names, or any name at all.
+/// A set of allowed names, or a wildcard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
     #[default]
@@ -22,7 +22,7 @@ pub enum Allowed {
 }
 
 impl Allowed {
-    /// From the list of a flag, in which `*` stands for all names; so does an empty list.
+    /// Builds the set from a flag's values. `*` or an empty list allows every name.
     pub fn of(names: impl IntoIterator<Item = String>) -> Allowed {
         let names: BTreeSet<String> = names.into_iter().collect();
         if names.is_empty() || names.contains("*") { Allowed::Any } else { Allowed::Only(names) }
@@ -36,24 +36,24 @@ impl Allowed {
     }
 }
 
-/// Which requests are allowed.
+/// The CORS and host restrictions of a listener.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// `--cors`: origins whose pages may read the answers in a browser.
+    /// `--cors`: the origins that may read responses in a browser.
     pub origins: Allowed,
-    /// `--host-whitelist`: host names that requests without TLS may have. In a DNS rebinding attack
-    /// the name is another one.
+    /// `--host-whitelist`: the host names accepted without TLS. Defends against DNS rebinding,
+    /// where the request names the attacker's host.
     pub hosts: Allowed,
 }
 
 impl Access {
-    /// For listeners with TLS, where the certificate vouches for the name.
+    /// Disables the host check, for TLS listeners, where the certificate authenticates the name.
     #[must_use]
     pub fn with_any_host(self) -> Access {
         Access { hosts: Allowed::Any, ..self }
     }
 
-    /// `refuses_names` is called for clients with a name in their certificate.
+    /// Wraps `routes` in the checks. `auth_enabled` is called only for clients with a common name.
     pub(super) fn guard(self, pages: Router, refuses_names: RefusesNames) -> Router {
         let guarded = Guarded { access: self, pages, refuses_names };
         Router::new().fallback(pass).with_state(Arc::new(guarded))
@@ -70,8 +70,8 @@ impl Access {
     }
 }
 
-/// Whether authentication is enabled. The gateway then refuses clients that have identified
-/// themselves by a certificate: it only looks at tokens, and they might expect otherwise.
+/// Returns whether authentication is enabled. If so, the gateway rejects clients that present a
+/// common name, because it uses only tokens and they might expect otherwise.
 pub(super) type RefusesNames = Arc<dyn Fn() -> bool + Send + Sync>;
 
 struct Guarded {
@@ -114,20 +114,20 @@ async fn pass(State(guarded): State<Arc<Guarded>>, mut request: Request) -> Resp
     response
 }
 
-/// In etcd's words.
+/// Identical to etcd's message.
 const NAMED: &str = "CommonName of client sending a request against gateway will be ignored and not \
                      used as expected\n";
 
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 
-/// `/v3beta/` is the old name of `/v3/`.
+/// Rewrites the legacy `/v3beta/` prefix to `/v3/`.
 fn without_beta(uri: &Uri) -> Option<Uri> {
     let rest = uri.path_and_query()?.as_str().strip_prefix("/v3beta/")?;
     format!("/v3/{rest}").parse().ok()
 }
 
-/// The host name that a request is for, without the port.
+/// Returns the request's host name, without the port.
 fn host(request: &Request) -> &str {
     let named = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = || request.uri().authority().map(|authority| authority.as_str());
@@ -139,7 +139,7 @@ fn host(request: &Request) -> &str {
     }
 }
 
-/// In etcd's words, which say what to do.
+/// Returns etcd's message for a rejected host.
 fn unknown_host(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\n\
@@ -152,7 +152,7 @@ fn unknown_host(host: &str) -> String {
     )
 }
 
-/// The path without empty parts, `.` and `..`, if it has any.
+/// Removes empty, `.` and `..` segments. Returns `None` if the path is already clean.
 fn cleaned(path: &str) -> Option<String> {
     if path == "*" {
         return None;

@@ -1,14 +1,15 @@
-//! Removes an `:authority` that is not a valid `host:port` from HTTP/2 requests.
+//! Removes an `:authority` that is not a valid `host:port` from HTTP/2 requests. Hand-written so
+//! that the server accepts the same requests as Go's does; no library does this.
 //!
-//! gRPC libraries put their target there in any form: `http://host:2379` (etcd's Go client 3.4),
-//! `#initially=[…]` (3.5.0), `a:1,b:2` or `run%2Fetcd.sock` (gRPC's C core). Go's server accepts
-//! all of these; the `h2` crate resets the stream, and has no option not to. It does accept a
-//! request without an authority, and gRPC calls need none, so an invalid one is removed before
-//! `h2` reads it. A valid one is kept for `--host-whitelist`, which refuses a page without a host.
+//! gRPC libraries send their dial target in any form: `http://host:2379` (etcd's Go client 3.4),
+//! `#initially=[…]` (3.5.0), `a:1,b:2` or `run%2Fetcd.sock` (gRPC's C core). Go accepts all of
+//! these, while the `h2` crate always resets the stream. It does accept a request without an
+//! authority, and gRPC needs none, so an invalid one is removed before `h2` reads it. A valid one
+//! is kept for `--host-whitelist`, which rejects HTTP requests without a host.
 //!
-//! Every request is inspected, because a proxy may send those of many clients on one connection.
-//! Bytes are inspected in the reader's own buffer, and copied only if a header block has to be
-//! rewritten or has not arrived completely.
+//! Every request is inspected, because a proxy may multiplex many clients on one connection. Bytes
+//! are inspected in the reader's own buffer, and copied only if a header block is incomplete or
+//! must be rewritten.
 
 mod hpack;
 mod huffman;
@@ -18,15 +19,15 @@ use tokio::io::ReadBuf;
 
 use self::hpack::Table;
 
-/// The beginning of an HTTP/2 connection.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const FRAME_HEADER_BYTES: usize = 9;
 /// The largest payload that every HTTP/2 endpoint accepts.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes of the frames of one header block, which is buffered until it is complete. Above what the
-/// server's limit on headers lets through, so that limit decides about every real request.
+/// Maximum frame bytes buffered for one header block. Higher than the server's header size limit,
+/// so that real requests hit that limit first.
 const BLOCK_BYTES_MAX: usize = 2 << 20;
 
 /// Frame types.
@@ -54,8 +55,8 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Filters the next bytes of the connection. Returns how many at their front the caller passes
-    /// on as they are; the output for the rest comes from [`Requests::read`].
+    /// Filters the next bytes of the connection. Returns the length of the prefix that the caller
+    /// can pass on unchanged; the output for the rest comes from [`AuthorityFilter::read`].
     pub(super) fn filter(&mut self, bytes: &[u8]) -> usize {
         let is_idle = self.input.is_empty() && self.block.is_none() && self.output.is_empty();
         let unchanged = if is_idle { self.scanner.skip_unchanged(bytes) } else { 0 };
@@ -65,7 +66,7 @@ impl Requests {
         unchanged
     }
 
-    /// Like [`Requests::filter`], but all output comes from [`Requests::read`].
+    /// Like [`AuthorityFilter::filter`], but all output comes from [`AuthorityFilter::read`].
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
         loop {
@@ -92,12 +93,12 @@ impl Requests {
         release_if_empty(&mut self.output);
     }
 
-    /// Whether all further bytes can bypass the filter, as those of HTTP/1.1 do.
+    /// Returns whether all further bytes can bypass the filter, as on an HTTP/1.1 connection.
     pub(super) fn is_finished(&self) -> bool {
         self.scanner.position == Position::Unfiltered && self.output.is_empty()
     }
 
-    /// Takes the next frame of a header block from the input; false if more input is needed.
+    /// Consumes the next frame of a header block. Returns `false` if more input is needed.
     fn take_frame(&mut self) -> bool {
         let Some(head) = Head::parse(&self.input) else { return false };
         let (expected, buffered) = match &self.block {
@@ -130,8 +131,8 @@ impl Requests {
         true
     }
 
-    /// Makes `h2` close the connection with PROTOCOL_ERROR, as it would for the client's own bytes:
-    /// a CONTINUATION frame that continues nothing is a connection error (RFC 9113, 6.10).
+    /// Makes `h2` close the connection with PROTOCOL_ERROR, as it would for the original bytes. A
+    /// stray CONTINUATION frame is a connection error (RFC 9113, 6.10).
     fn fail(&mut self, error: &str) -> bool {
         tracing::warn!(error, "closing an HTTP/2 client connection");
         Head { length: 0, kind: CONTINUATION, flags: END_HEADERS, stream: 0 }
@@ -142,14 +143,14 @@ impl Requests {
     }
 }
 
-/// An idle connection keeps no buffer.
+/// Frees an empty buffer, so that an idle connection holds no memory.
 fn release_if_empty(buffer: &mut BytesMut) {
     if buffer.is_empty() {
         *buffer = BytesMut::new();
     }
 }
 
-/// Follows the frames of a connection.
+/// Tracks the frame boundaries and HPACK state of a connection.
 #[derive(Default)]
 struct Scanner {
     position: Position,
@@ -205,7 +206,7 @@ impl Scanner {
         bytes.len() - rest.len()
     }
 
-    /// The header of the frame that `bytes` begin with, if that frame can be passed on unchanged.
+    /// Returns the header of the first frame in `bytes`, if that frame needs no change.
     fn accept_frame(&mut self, bytes: &[u8]) -> Option<Head> {
         let head = Head::parse(bytes)?;
         if head.kind != HEADERS {
@@ -222,7 +223,7 @@ impl Scanner {
 /// A frame header.
 #[derive(Clone, Copy)]
 struct Head {
-    /// Bytes of the payload.
+    /// Payload length in bytes.
     length: usize,
     kind: u8,
     flags: u8,
@@ -247,8 +248,8 @@ impl Head {
         FRAME_HEADER_BYTES + self.length
     }
 
-    /// The priority and the header fields in the payload of a HEADERS frame, without the padding.
-    /// `None` if the payload is shorter than the flags say.
+    /// Splits a HEADERS payload into priority and header fields, dropping the padding. Returns
+    /// `None` if the payload is too short for its flags.
     fn split(self, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
         if self.flags & PADDED != 0 {
             let (padding, rest) = payload.split_first()?;
@@ -263,7 +264,7 @@ struct Block {
     head: Head,
     priority: Vec<u8>,
     fields: Vec<u8>,
-    /// Bytes of all its frames. Their headers count, so that empty frames reach the limit too.
+    /// Total size of the frames, including their headers, so that empty frames also hit the limit.
     frame_bytes: usize,
 }
 

@@ -1,10 +1,9 @@
-//! Writes the frames of an HTTP/2 connection together.
+//! Write coalescing for HTTP/2 connections.
 //!
-//! The HTTP/2 library writes and flushes after each frame that has 256 bytes of data or more: a
-//! system call for each answer with a value, and one for every 16 KiB of a list. Such a write is
-//! the only one that comes in two parts. Here it is kept, and the flush after it is put off until
-//! the library has nothing more to add. That needs a second flush, which the library makes whenever
-//! it is polled, so it is woken for that.
+//! h2 writes and flushes after each DATA frame of 256 bytes or more: one system call per response
+//! with a value, and one per 16 KiB of a list. Only those writes consist of two slices. This module
+//! buffers them, and defers the flush until h2 has nothing more to add. That takes a second flush,
+//! which h2 issues whenever it is polled, so the task is woken for it.
 
 use std::{
     io::{self, IoSlice},
@@ -18,17 +17,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::go_away::LastWrite;
 
-/// Most bytes that are kept: what the kernel handles as one packet.
+/// Buffer limit: the most that the kernel handles as one packet.
 const GATHERED_BYTES_MAX: usize = 64 << 10;
 
-/// A socket for the HTTP library. Connections of HTTP/1.1 pass through unchanged.
+/// A socket wrapper that coalesces HTTP/2 writes. HTTP/1.1 passes through unchanged.
 pub(super) struct Gathered<S> {
     socket: S,
-    /// Takes no memory while there is nothing to write.
+    /// Unallocated while there is nothing to write.
     kept: BytesMut,
     /// `None` before the first write.
     is_http2: Option<bool>,
-    /// The last write was of data, and there has been no flush since.
+    /// The last write was a DATA frame, and no flush has followed it yet.
     may_go_on: bool,
     last_write: LastWrite,
 }
@@ -57,7 +56,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        // It begins with the length of a short frame, where HTTP/1.1 has a letter.
+        // HTTP/2 output starts with the high byte (0) of a frame length; HTTP/1.1 with a letter.
         let first = || parts.iter().find_map(|part| part.first()).map(|byte| *byte == 0);
         this.is_http2 = this.is_http2.or_else(first);
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
@@ -123,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes and flushes as the HTTP/2 library does a frame of data.
+    /// Writes and flushes a DATA frame as h2 does.
     async fn data(socket: &mut Gathered<DuplexStream>, header: &[u8], bytes: usize) {
         let data = vec![7; bytes];
         socket.write_all_buf(&mut Buf::chain(header, &data[..])).await.unwrap();

@@ -1,10 +1,9 @@
-//! Room for the connections of clients. Each takes a file descriptor, and a member that can't open
-//! the next file of its log ends.
+//! The client connection limit. Each connection takes a file descriptor, and failing to open the
+//! next log segment is fatal.
 //!
-//! If there is no room left, clients wait to be accepted, as in etcd. But one of those waiting may
-//! be a probe that only checks whether the member lives, and that kills it if there is no answer.
-//! So some places are reserved for connections that make no calls, and while others wait, the
-//! oldest of these is closed.
+//! At the limit, new clients wait to be accepted, as in etcd. One of them may be a liveness probe,
+//! whose timeout would get the member killed. Some slots are therefore reserved for connections
+//! that make no RPCs, and the oldest such connection is evicted while others wait.
 
 use std::{
     pin::pin,
@@ -24,24 +23,24 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Share of the places kept for connections that make no calls: one in 16.
+/// 1/16 of the slots is reserved for connections that make no RPCs.
 const KEPT_PART: usize = 16;
 const KEPT_MIN: usize = 16;
 
-/// How long a new connection may stay without a call: it may be about to make one.
+/// A new connection is safe from eviction this long, as it may be about to make an RPC.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// If no connection has closed by then, another one is asked to.
+/// Time after which another connection is evicted if no slot has been freed.
 const NEXT_AFTER: Duration = Duration::from_millis(100);
 
-/// Time between two connections for which others are closed. Those may come back at once, and each
-/// TLS handshake takes half a millisecond.
+/// Delay between accepts that required an eviction. Evicted clients may reconnect immediately, and
+/// each TLS handshake takes 0.5 ms.
 const PACE: Duration = Duration::from_millis(2);
 
-/// How often the log may say that there is no room.
+/// Minimum interval between warnings about the limit.
 const TOLD_EVERY: Duration = Duration::from_mins(1);
 
-/// How many connections the listeners of a member accept in total. Clones share it.
+/// Limits the total connections of a member's listeners. Cheap to clone.
 #[derive(Clone)]
 pub struct Places(Arc<Shared>);
 
@@ -49,31 +48,31 @@ struct Shared {
     most: usize,
     /// One permit for each connection that may be open.
     free: Arc<Semaphore>,
-    /// One permit for each connection that may make calls.
+    /// One permit for each connection that may make RPCs.
     free_for_calls: Arc<Semaphore>,
-    /// Listeners that wait for a place.
+    /// Number of listeners waiting for a slot.
     waiting: AtomicUsize,
-    /// Asks the connection that has waited on this longest to close.
+    /// Evicts the connection that has been evictable the longest.
     wanted: Notify,
     told: Mutex<Option<Instant>>,
     open: Gauge,
     waits: Counter,
 }
 
-/// The place of one connection, until it is dropped.
+/// The slot of one connection, released on drop.
 pub(super) struct Place {
     places: Places,
     _taken: OwnedSemaphorePermit,
-    /// The permit of a connection that makes calls.
+    /// Set once the connection is allowed to make RPCs.
     for_calls: OnceLock<OwnedSemaphorePermit>,
     calls_begun: Notify,
     calls_waiting: AtomicUsize,
-    /// A call has found no place.
+    /// Notified when an RPC has to wait for a permit.
     call_queued: Notify,
 }
 
 impl Places {
-    /// For `most` connections, a few of which are reserved for those that make no calls.
+    /// Allows `limit` connections, including those reserved for connections without RPCs.
     pub fn new(most: usize) -> Places {
         let most = most.clamp(2, Semaphore::MAX_PERMITS);
         let kept = (most / KEPT_PART).max(KEPT_MIN).min(most / 2);
@@ -93,15 +92,15 @@ impl Places {
         let Shared { most, open, waits, .. } = &*self.0;
         let max = Gauge::<i64>::default();
         max.set(i64::try_from(*most).unwrap_or(i64::MAX));
-        registry.register("orrery_client_connections", "Connections of clients", open.clone());
+        registry.register("orrery_client_connections", "Open client connections", open.clone());
         registry.register(
             "orrery_client_connections_max",
-            "Connections of clients that the limit of open files leaves room for",
+            "Maximum client connections allowed by the open file limit",
             max,
         );
         registry.register(
             "orrery_client_connections_waits",
-            "Times that connections or their first calls had to wait for others to close",
+            "Times a connection or its first RPC waited for another connection to close",
             waits.clone(),
         );
     }
@@ -146,22 +145,22 @@ impl Places {
             *told = Some(Instant::now());
             tracing::warn!(
                 limit = most,
-                "too many connections of clients for the limit of open files; others wait until \
-                 some are closed"
+                "too many client connections for the limit of open files; new connections must \
+                 wait"
             );
         }
     }
 }
 
-const OPEN: &str = "nobody closes it";
+const OPEN: &str = "semaphore is never closed";
 
 impl Place {
-    /// Whether the connection has begun to make calls, and so may make more.
+    /// Returns whether the connection holds an RPC permit.
     pub(super) fn makes_calls(&self) -> bool {
         self.for_calls.get().is_some()
     }
 
-    /// Whether the connection may begin to make calls.
+    /// Tries to acquire an RPC permit without waiting.
     pub(super) fn may_call(&self) -> bool {
         match self.places.0.free_for_calls.clone().try_acquire_owned() {
             Ok(place) => {
@@ -172,7 +171,7 @@ impl Place {
         }
     }
 
-    /// Waits until the connection may make calls.
+    /// Waits for an RPC permit.
     pub(super) async fn until_it_may_call(&self) {
         self.places.tell_of_wait();
         let _waiting = Counted::among(&self.calls_waiting);
@@ -181,30 +180,29 @@ impl Place {
         self.keep(place.expect(OPEN));
     }
 
-    /// Calls that start together each get a permit; one is enough.
+    /// Stores the permit. Concurrent first RPCs each acquire one, and the extras are released.
     fn keep(&self, place: OwnedSemaphorePermit) {
         if self.for_calls.set(place).is_ok() {
             self.calls_begun.notify_one();
         }
     }
 
-    /// Whether there are waiting calls that have not been looked at.
+    /// Returns whether any RPC is waiting for a permit, and so has not started.
     pub(super) fn has_calls_waiting(&self) -> bool {
         self.calls_waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns when the connection must close to make room for another one. Never returns for a
-    /// connection that makes calls.
+    /// Resolves when the connection must close to free its slot. Never resolves for a connection
+    /// that holds an RPC permit.
     pub(super) async fn is_wanted(&self) {
         let Shared { wanted, waiting, .. } = &*self.places.0;
         let asked = async {
-            // A connection with a waiting call is not a probe's. With patience for each, hundreds
-            // of them would keep a probe waiting for longer than it does.
+            // A queued RPC shows that this is not a probe, and ends the grace period. Waiting it
+            // out for hundreds of such connections would exceed a probe's timeout.
             let _ = timeout(PATIENCE, self.call_queued.notified()).await;
             loop {
                 wanted.notified().await;
-                // The request may be an old one that no connection heard, with nothing waiting any
-                // more.
+                // The notification may be stale, with no listener waiting any more.
                 if waiting.load(Ordering::Relaxed) > 0 {
                     return;
                 }
@@ -224,7 +222,7 @@ impl Drop for Place {
     }
 }
 
-/// Counts one more for as long as it lives.
+/// Increments a counter until dropped.
 struct Counted<'a>(&'a AtomicUsize);
 
 impl Counted<'_> {
@@ -246,7 +244,7 @@ mod tests {
 
     use super::*;
 
-    /// Closes as soon as it is asked to.
+    /// Spawns a connection that makes no RPCs and closes when evicted.
     fn stranger(place: Place) -> tokio::task::JoinHandle<()> {
         tokio::spawn(async move { place.is_wanted().await })
     }
@@ -260,9 +258,9 @@ mod tests {
         for _ in 1..40 {
             stranger(places.take().await);
         }
-        assert!(begun.elapsed() < PATIENCE, "there is room");
+        assert!(begun.elapsed() < PATIENCE, "slots are free");
         sleep(10 * PATIENCE).await;
-        assert!(!oldest.is_finished(), "nobody needs its place");
+        assert!(!oldest.is_finished(), "evicted without need");
         let _newcomer = places.take().await;
         assert!(oldest.await.is_ok());
         assert_eq!((places.0.open.get(), places.0.waits.get()), (40, 1));
@@ -317,7 +315,7 @@ mod tests {
             }
         };
         tokio::select! {
-            _ = asked => panic!("one that makes calls was to go"),
+            _ = asked => panic!("evicted a connection with RPCs"),
             () = passing => (),
         }
         let mut wait = Box::pin(one_more.until_it_may_call());

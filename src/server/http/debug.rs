@@ -1,7 +1,7 @@
-//! `/debug/…`: what etcd's pages of this name can show for a server that is not written in Go.
+//! The `/debug/…` endpoints: the subset of etcd's that makes sense outside Go.
 //!
-//! The variables are those that do not describe Go's memory. `/debug/pprof/` shows what the kernel
-//! knows about the process; for profiles there is `perf`, as the index says.
+//! `/debug/vars` omits Go's memory statistics. `/debug/pprof/` serves process information from the
+//! kernel, and its index points to `perf` for profiling.
 
 use std::{fs, os::unix::ffi::OsStrExt};
 
@@ -19,13 +19,13 @@ use crate::{
     node::Node,
 };
 
-/// Which of the pages are served besides `/debug/vars`.
+/// The debug endpoints that are served in addition to `/debug/vars`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Debug {
     Off,
     /// `--enable-pprof`.
     Profiles,
-    /// `--log-level=debug`, which brings the profiles with it.
+    /// `--log-level=debug`, which implies `--enable-pprof`.
     Everything,
 }
 
@@ -39,7 +39,7 @@ pub(super) fn router(node: &Node, debug: Debug) -> Router {
     }
 }
 
-/// etcd's variables in its order, without those about Go's memory.
+/// Serves etcd's expvars in the same order, without `memstats`.
 async fn variables(State(node): State<Node>) -> Response {
     let status = node.status.now();
     let own = node.identity.member;
@@ -67,7 +67,7 @@ async fn variables(State(node): State<Node>) -> Response {
     ([(header::CONTENT_TYPE, content_type)], page).into_response()
 }
 
-/// The command line of the process, from the kernel, without secrets: anybody may read it here.
+/// Returns the process's command line with secrets redacted, as the endpoints are unauthenticated.
 fn command_line() -> Vec<String> {
     let line = fs::read("/proc/self/cmdline").unwrap_or_default();
     base::secrets::redact_arguments(String::from_utf8_lossy(&line).split_terminator('\0'))
@@ -86,7 +86,7 @@ tables, so that the kernel's profiler shows where it spends its time:
 
 fn profiles() -> Router {
     let refused = || async {
-        text(StatusCode::NOT_IMPLEMENTED, "profiles of Go are not served here\n".to_owned())
+        text(StatusCode::NOT_IMPLEMENTED, "Go profiles are not supported\n".to_owned())
     };
     ["profile", "symbol", "trace", "heap", "goroutine", "block", "mutex", "allocs"]
         .into_iter()
@@ -102,7 +102,7 @@ async fn cmdline() -> Response {
     text(StatusCode::OK, command_line().join("\0"))
 }
 
-/// The name and state of each thread, and where in the kernel it waits.
+/// Lists the name, state and kernel wait channel of each thread.
 async fn threads() -> Response {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().filter_map(Result::ok);
     let mut lines: Vec<String> = tasks
@@ -119,7 +119,7 @@ async fn threads() -> Response {
     text(StatusCode::OK, format!("threads: total {}\n{}", lines.len(), lines.concat()))
 }
 
-/// Pages of Go's tracing, which etcd serves but never fills.
+/// Stubs for Go's `x/net/trace` pages, which etcd serves but leaves empty.
 fn traces() -> Router {
     let page = || async {
         let content_type = HeaderValue::from_static("text/html; charset=utf-8");

@@ -1,9 +1,9 @@
-//! The calls of an HTTP/2 connection, as parts of the connection's own task.
+//! An executor that runs the RPCs of an HTTP/2 connection inside the connection's task.
 //!
-//! If they were tasks of their own, each would wake the connection when its answer is ready, and
-//! the answer would be written alone. As parts of it, all answers that are ready are written
-//! together: sixteen clients that share a connection cost one system call, not sixteen, which is
-//! most of the cost of a small answer. Long work does not belong here: it goes to other threads.
+//! As separate tasks, each RPC would wake the connection and have its response written alone. In
+//! one task, all ready responses are written together: 16 clients on a connection cost 1 system
+//! call instead of 16, and that call dominates the cost of a small response. Handlers must offload
+//! long work to other threads.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -16,24 +16,24 @@ use std::{
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hyper::rt::Executor;
 
-/// Time slice for running calls before their answers are written.
+/// Time slice for running RPCs before their responses are written.
 const TURN: Duration = Duration::from_millis(1);
 
-/// Receives the calls that a connection starts.
+/// The hyper executor, which queues the RPCs that a connection starts.
 #[derive(Clone, Default)]
 pub(super) struct Started(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Started {
     fn execute(&self, call: F) {
-        // A panic ends only this call, as it would a task; it has been reported by then.
+        // Confine a panic to this RPC, as a task would. The panic hook has already reported it.
         let call = AssertUnwindSafe(call).catch_unwind().map(drop);
         self.0.lock().expect(UNPOISONED).push(call.boxed());
     }
 }
 
-const UNPOISONED: &str = "no code panics while it holds this lock";
+const UNPOISONED: &str = "lock poisoned";
 
-/// The calls of a connection. Those under way end with it.
+/// The in-flight RPCs of a connection, which are dropped with it.
 pub(super) struct Calls {
     started: Started,
     under_way: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -44,10 +44,10 @@ impl Calls {
         Calls { started, under_way: FuturesUnordered::new() }
     }
 
-    /// Runs the connection and its calls until the connection ends.
+    /// Drives the connection and its RPCs until the connection closes.
     ///
-    /// Calls come first: tokio limits how much a task does at a time, and a connection with much to
-    /// write uses all of it.
+    /// RPCs are polled first, because a connection with much to write exhausts tokio's cooperative
+    /// budget for the task.
     pub(super) async fn with<C: Future>(&mut self, mut connection: Pin<&mut C>) -> C::Output {
         std::future::poll_fn(|context| {
             loop {
@@ -63,7 +63,7 @@ impl Calls {
         .await
     }
 
-    /// Takes over the calls that the connection has started; says whether there were any.
+    /// Moves newly started RPCs into the in-flight set. Returns whether there were any.
     fn take_started(&mut self) -> bool {
         let mut started = self.started.0.lock().expect(UNPOISONED);
         let are_some = !started.is_empty();
@@ -71,8 +71,7 @@ impl Calls {
         are_some
     }
 
-    /// Advances the calls that can continue. Returns whether some may have to wait for the next
-    /// turn.
+    /// Polls the ready RPCs for one time slice. Returns whether the slice ran out.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let began = Instant::now();
         while let Poll::Ready(Some(())) = self.under_way.poll_next_unpin(context) {
@@ -93,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection that counts how often it is polled, and starts `calls` at the first time.
+    /// A mock connection that counts its polls, and starts `calls` on the first.
     fn connection<F: Future<Output = ()> + Send + 'static>(
         started: &Started,
         mut calls: Vec<F>,
@@ -123,12 +122,12 @@ mod tests {
             let connection = std::pin::pin!(connection);
             let mut both = std::pin::pin!(calls.with(connection));
             assert!(!poll(both.as_mut()));
-            assert_eq!(polled.load(Ordering::Relaxed), 2, "none has an answer");
+            assert_eq!(polled.load(Ordering::Relaxed), 2, "no response is ready");
             applied.send(()).unwrap();
             assert!(!poll(both.as_mut()));
         }
         assert!(calls.under_way.is_empty());
-        assert_eq!(polled.load(Ordering::Relaxed), 3, "once for sixteen answers");
+        assert_eq!(polled.load(Ordering::Relaxed), 3, "one poll for 16 responses");
     }
 
     #[test]
@@ -138,7 +137,7 @@ mod tests {
         let calls = (0..3).map(|number| {
             let ended = ended.clone();
             async move {
-                assert_ne!(number, 1, "the one that this test is about");
+                assert_ne!(number, 1, "intentional panic");
                 ended.fetch_add(1, Ordering::Relaxed);
             }
         });
@@ -157,6 +156,6 @@ mod tests {
         let mut calls = Calls::new(started.clone());
         let connection = std::pin::pin!(connection);
         assert!(!poll(std::pin::pin!(calls.with(connection))));
-        assert!(polled.load(Ordering::Relaxed) >= 4, "after each of them");
+        assert!(polled.load(Ordering::Relaxed) >= 4, "polled after each RPC");
     }
 }

@@ -1,6 +1,7 @@
-//! The text of `/metrics`, in Prometheus's older format and in OpenMetrics, with the same names in
-//! both: the library writes OpenMetrics, in which the name of each counter ends in `_total`, but
-//! some of etcd's names do not.
+//! Renders `/metrics` in the Prometheus text format or OpenMetrics, with the same names in both.
+//!
+//! The conversion is hand-written to match etcd's output exactly. `prometheus_client` writes only
+//! OpenMetrics and appends `_total` to every counter, which some of etcd's counters lack.
 
 use std::collections::HashSet;
 
@@ -16,7 +17,7 @@ const NOT_TOTAL: &[&str] = &[
     "etcd_server_learner_promote_successes",
 ];
 
-/// The format of a page.
+/// An exposition format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     Classic,
@@ -24,7 +25,7 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// The format that the scraper asks for.
+    /// Chooses the format from the `Accept` header.
     pub(super) fn accepted(accept: &str) -> Format {
         match accept.contains("application/openmetrics-text") {
             true => Format::OpenMetrics,
@@ -41,7 +42,7 @@ impl Format {
         }
     }
 
-    /// Converts what the library writes.
+    /// Converts the output of `prometheus_client` to this format.
     pub(super) fn page(self, written: &str) -> String {
         let is_counter = |line: &str| line.starts_with("# TYPE ") && line.ends_with(" counter");
         let counters: HashSet<&str> = written
@@ -68,7 +69,7 @@ impl Format {
         page
     }
 
-    /// The name and description of a counter.
+    /// Returns the name and the rest of a counter's `# HELP` or `# TYPE` line.
     fn counter<'a>(self, name: &str, rest: &'a str) -> (String, &'a str) {
         match (NOT_TOTAL.contains(&name), self) {
             (false, Format::Classic) => (format!("{name}_total"), rest),
@@ -96,7 +97,7 @@ fn sample(line: &str) -> String {
     }
 }
 
-/// A number as Go prints it: buckets are found by the text of their bounds.
+/// Formats a float as Go does, because queries match buckets by the text of their `le` label.
 fn in_go(number: f64) -> String {
     let shortest = format!("{number:e}");
     let (digits, exponent) = shortest.split_once('e').unwrap_or((&shortest, "0"));

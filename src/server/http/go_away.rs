@@ -1,20 +1,20 @@
-//! Logs the HTTP/2 limit that ended a connection.
+//! Logs which HTTP/2 limit closed a connection.
 //!
 //! h2 names the limit only in the GOAWAY frame that it sends, not in the error that it returns.
-//! That frame is the last thing written before the socket is shut down.
+//! That frame is the last write before the socket is shut down.
 
 use std::net::SocketAddr;
 
 /// Bytes of a GOAWAY frame before its debug data: the header, the last stream id, the error code.
 const FIXED_BYTES: usize = 17;
 
-/// Enough for the frame with the longest name of a limit.
+/// Large enough for a GOAWAY frame with the longest limit name.
 const TAIL_BYTES: usize = 64;
 
 /// The error code with which h2 reports each of its limits (RFC 9113, section 7).
 const ENHANCE_YOUR_CALM: [u8; 4] = [0, 0, 0, 0xb];
 
-/// The end of the last write to a connection.
+/// The tail of the last write to a connection.
 pub(super) struct LastWrite {
     tail: [u8; TAIL_BYTES],
     length: usize,
@@ -32,7 +32,7 @@ impl LastWrite {
         self.tail[..self.length].copy_from_slice(&written[written.len() - self.length..]);
     }
 
-    /// The socket is shut down: logs the limit, if one was the cause, once.
+    /// Called on shutdown. Logs the limit that caused it, if any, at most once.
     pub(super) fn log_limit(&mut self) {
         if let Some(limit) = limit(&self.tail[..std::mem::take(&mut self.length)]) {
             let remote_addr = self.client.map(|client| client.to_string()).unwrap_or_default();
@@ -41,10 +41,10 @@ impl LastWrite {
     }
 }
 
-/// The log message, also for the limits of HTTP/1.1.
+/// The log message, also used for HTTP/1.1 limits.
 pub(super) const LIMIT_EXCEEDED: &str = "closed a client connection that exceeded an HTTP limit";
 
-/// The limit that is named by the GOAWAY frame at the end of these bytes.
+/// Returns the limit named by a GOAWAY frame at the end of `written`.
 fn limit(written: &[u8]) -> Option<&str> {
     (0..written.len()).find_map(|start| {
         let (fixed, name) = written[start..].split_at_checked(FIXED_BYTES)?;

@@ -1,4 +1,4 @@
-//! Pages compressed for clients that ask for it. Prometheus does: `/metrics` shrinks to a tenth.
+//! gzip for HTTP responses. Prometheus requests it, and it shrinks `/metrics` to a tenth.
 
 use std::io::Write;
 
@@ -10,7 +10,7 @@ use flate2::{Compression, write::GzEncoder};
 
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
-/// The page, compressed if the request with these headers asks for it.
+/// Builds a response, compressed if the request `headers` accept gzip.
 pub(super) fn page(page: String, asked: &HeaderMap) -> Response {
     let accepted = asked.get_all(header::ACCEPT_ENCODING).iter();
     if !accepted.filter_map(|value| value.to_str().ok()).any(has_gzip) {
@@ -18,11 +18,11 @@ pub(super) fn page(page: String, asked: &HeaderMap) -> Response {
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     let packed = encoder.write_all(page.as_bytes()).and_then(|()| encoder.finish());
-    ([(header::CONTENT_ENCODING, GZIP)], packed.expect("memory takes all that is written"))
+    ([(header::CONTENT_ENCODING, GZIP)], packed.expect("writing to a Vec cannot fail"))
         .into_response()
 }
 
-/// Whether a list of codings includes gzip, unless its weight is 0.
+/// Returns whether an `Accept-Encoding` value lists gzip with a non-zero weight.
 fn has_gzip(accepted: &str) -> bool {
     accepted.split(',').any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));

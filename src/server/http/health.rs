@@ -1,4 +1,4 @@
-//! Probes: `/health` as etcd always had it, `/livez` and `/readyz` as Kubernetes expects them.
+//! Health probes: etcd's `/health`, and the Kubernetes-style `/livez` and `/readyz`.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use crate::{
     node::{Error, Fresh, Freshness, Node, Serves},
 };
 
-/// Something that is checked about a member.
+/// A health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Check {
-    /// No alarm is active, except for these, by name.
+    /// No alarm is active, other than the excluded types.
     Alarms {
         overlooked: Vec<String>,
     },
@@ -49,14 +49,14 @@ impl Check {
     }
 }
 
-/// Checks that say whether the process needs a restart.
+/// Liveness checks: a failure means that the process needs a restart.
 const LIVE: &[Check] = &[Check::SerializableRead];
 
-/// Checks that say whether clients may be sent here.
+/// Readiness checks: a failure means that clients should not be routed here.
 const READY: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
-/// Runs a check; an error says what is wrong.
+/// Runs a check. The error is the reason for its failure.
 pub(super) type Checker =
     Arc<dyn Fn(Check) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
@@ -109,7 +109,7 @@ fn reason(alarm: Alarm) -> String {
 
 async fn read(node: &Node, freshness: Freshness) -> Result<(), String> {
     let view = node.reader.view(freshness).await.map_err(in_etcds_words)?;
-    // A standby that can't serve such a read is not ready; a restart would not help it.
+    // Only readiness depends on a standby's source cluster, since a restart would not help.
     if matches!(freshness, Freshness::Linearizable) {
         let fresh = node.passage.freshen(Fresh { view, staleness: None }, freshness).await;
         fresh.map_err(in_etcds_words)?;
@@ -121,7 +121,7 @@ fn in_etcds_words(error: Error) -> String {
     tonic::Status::from(error).message().to_owned()
 }
 
-/// Results of checks, under the names that etcd's dashboards use. Clones share them.
+/// Health check metrics, under etcd's names. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct Counts {
     success: Counter,
@@ -160,7 +160,7 @@ struct Probes {
     counts: Counts,
 }
 
-/// The pages, for any checker.
+/// Builds the probe routes.
 pub(super) fn pages(checker: Checker, counts: Counts) -> Router {
     let router = Router::new()
         .route("/health", any(health))
@@ -169,7 +169,7 @@ pub(super) fn pages(checker: Checker, counts: Counts) -> Router {
     http::pages(router.with_state(Probes { checker, counts }))
 }
 
-/// A page with all of these checks, and below it a page for each one.
+/// Builds `/{endpoint}`, which runs all `checks`, and `/{endpoint}/{name}` for each one.
 fn checks_at(page: &'static str, checks: &'static [Check]) -> Router<Probes> {
     let all = move |State(probes): State<Probes>, Query(asked): Query<Asked>| async move {
         let excluded = |check: &&Check| asked.has("exclude", check.name());
@@ -186,7 +186,7 @@ fn checks_at(page: &'static str, checks: &'static [Check]) -> Router<Probes> {
     })
 }
 
-/// Failures are always listed, successes only on request.
+/// Runs `checks`. The response lists the results if any check fails or `is_verbose` is set.
 async fn report(
     probes: &Probes,
     page: &'static str,
@@ -210,12 +210,12 @@ async fn report(
     match (status, is_verbose) {
         (StatusCode::OK, true) => text(status, lines + "ok\n"),
         (StatusCode::OK, false) => text(status, "ok\n".to_owned()),
-        // etcd ends the page with an additional line break.
+        // etcd appends an extra newline.
         _ => text(status, lines + "\n"),
     }
 }
 
-/// With `serializable=true` only this member's own health counts. `exclude` names alarms to ignore.
+/// Serves `/health`. `serializable=true` checks only this member; `exclude` names alarms to ignore.
 async fn health(State(probes): State<Probes>, Query(asked): Query<Asked>) -> Response {
     match health_of(&probes.checker, &asked).await {
         Ok(()) => {
@@ -243,7 +243,7 @@ async fn health_of(checker: &Checker, asked: &Asked) -> Result<(), String> {
 }
 
 fn health_line(health: &str, reason: &str) -> String {
-    // Serializing a string cannot fail; the fallback would still keep the page valid.
+    // Serializing a string cannot fail; the fallback would still be valid JSON.
     let reason = serde_json::to_string(reason).unwrap_or_else(|_| "\"\"".to_owned());
     format!("{{\"health\":\"{health}\",\"reason\":{reason}}}")
 }
@@ -267,7 +267,7 @@ impl Asked {
         named.map(|(_, value)| value.clone()).collect()
     }
 
-    /// Excluding an unknown check does not fail the probe: probes outlive versions.
+    /// Excluding an unknown check only warns, because probe configurations outlive server versions.
     fn warn_about_strangers(&self, checks: &[Check]) {
         let is_known = |name: &String| checks.iter().any(|check| check.name() == name);
         let strangers: Vec<String> =

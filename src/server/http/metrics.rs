@@ -1,4 +1,4 @@
-//! `/metrics`: all counters of the process, and what the node knows about itself.
+//! The `/metrics` endpoint: the process's metrics, plus gauges sampled from the node.
 
 use std::{
     collections::BTreeSet,
@@ -40,7 +40,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Takes a registry in which all other parts have registered their metrics.
+    /// `registry` must already hold the metrics of all other components.
     pub fn new(identity: Identity, features: &[Feature], mut registry: Registry) -> Metrics {
         show_features(features, &mut registry);
         let gauges = Gauges::register(&mut registry, identity);
@@ -52,7 +52,7 @@ impl Metrics {
         );
         registry.register_collector(Box::new(Process));
         METERS.register(&mut registry);
-        // Here a commit consists only of the write.
+        // Unlike in etcd, a backend commit consists only of the write.
         registry.register(
             "etcd_debugging_disk_backend_commit_write_duration_seconds",
             "Writing what a batch of entries changed",
@@ -73,18 +73,18 @@ impl Metrics {
         self.health.clone()
     }
 
-    /// Counts defragmentations from now on.
+    /// Starts recording the duration of defragmentations.
     pub fn count_defragmentations(&self, space: &Space) {
         let seconds = self.defragmentation_seconds.clone();
         space.count_defragmentations(move |took| seconds.observe(took));
     }
 
-    /// Counts until the node is gone; runs alongside it.
+    /// Counts leader changes until the node stops.
     pub async fn count_leader_changes(&self, mut leader: watch::Receiver<Option<MemberId>>) {
         let mut last = None;
         loop {
             let now = *leader.borrow_and_update();
-            // As in etcd, losing a leader and finding it again is a change.
+            // As in etcd, regaining the same leader counts as a change.
             if now.is_some() && now != last {
                 self.leader_changes.inc();
             }
@@ -95,13 +95,13 @@ impl Metrics {
         }
     }
 
-    /// The page in the format that these headers ask for: OpenMetrics or not, compressed or not.
+    /// Renders the metrics in the format and encoding that the request `headers` accept.
     fn render(&self, facts: &Facts, asked: &HeaderMap) -> Response {
         self.gauges.set(facts);
         let mut page = String::new();
-        // Writing to a string fails only if a metric can't be encoded.
+        // Writing to a string fails only if a metric cannot be encoded.
         if let Err(error) = text::encode(&mut page, &self.registry) {
-            tracing::error!(%error, "metrics do not encode");
+            tracing::error!(%error, "failed to encode metrics");
         }
         let accept = asked.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
         let format = Format::accepted(accept.unwrap_or_default());
@@ -112,7 +112,7 @@ impl Metrics {
 
 pub(super) fn page(node: &Node, metrics: Arc<Metrics>) -> Router {
     let state = (node.clone(), metrics);
-    // With any method, as in etcd.
+    // Any HTTP method is accepted, as in etcd.
     Router::new().route("/metrics", any(scrape)).with_state(state)
 }
 
@@ -123,7 +123,7 @@ async fn scrape(
     metrics.render(&Facts::of(&node).await, &headers)
 }
 
-/// The values that the gauges show.
+/// The gauge values of one scrape.
 struct Facts {
     status: Status,
     defragmentations: i64,
@@ -145,7 +145,7 @@ impl Facts {
         let floor = view.as_ref().and_then(|view| view.keys().floor());
         let auth_revision = view.and_then(|view| view.auth().ok()).map(|auth| auth.revision);
         let defragmentations = node.space.defragmentations();
-        // Read after the view of this scrape has been closed.
+        // Read after this scrape's own view is closed, so that it is not counted.
         let (watched, open_views) = (node.watch.counts(), node.status.open_views());
         Facts {
             status,
@@ -160,7 +160,7 @@ impl Facts {
     }
 }
 
-/// A feature that can be switched by a flag.
+/// A feature gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Feature {
     pub name: &'static str,
@@ -190,7 +190,7 @@ fn show_features(features: &[Feature], registry: &mut Registry) {
     registry.register("etcd_server_feature_enabled", "1 for each feature that is on", family);
 }
 
-/// 1 for the version in force, 0 for earlier ones.
+/// 1 for the active version, 0 for earlier ones.
 type ClusterVersions = Family<[(&'static str, String); 1], Gauge>;
 
 struct Gauges {
@@ -213,7 +213,7 @@ struct Gauges {
     open_views: Gauge,
     defragmentations: Gauge,
     alarms: Family<[(&'static str, String); 2], Gauge>,
-    /// All alarms that were ever active: one that no longer is must be shown as inactive.
+    /// Every alarm that was ever active, so that a cleared alarm is reset to 0.
     alarms_seen: Mutex<BTreeSet<Alarm>>,
     auth_revision: Gauge,
 }

@@ -1,4 +1,4 @@
-//! What the kernel knows about this process, under the names that every Prometheus exporter uses.
+//! The standard Prometheus `process_*` metrics, read from `/proc`.
 
 use std::{collections::HashMap, fs};
 
@@ -8,8 +8,7 @@ use prometheus_client::{
     metrics::{counter::ConstCounter, gauge::ConstGauge},
 };
 
-/// Ticks per second in the values of `/proc`; part of the kernel's interface on all platforms that
-/// we support.
+/// `USER_HZ`, the unit of times in `/proc`. Fixed by the kernel ABI on all supported platforms.
 const TICKS_PER_SEC: f64 = 100.0;
 
 /// Reads `/proc/self` at each scrape; values that cannot be read are left out.
@@ -58,10 +57,10 @@ fn encode(
     metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
-/// A field of `/proc/self/stat` by its number in proc(5).
+/// Returns a field of `/proc/self/stat` by its number in proc(5).
 fn stat(number: usize) -> Option<f64> {
     let text = fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the program's name in parentheses, which may contain anything.
+    // Field 2 is the executable name in parentheses, which may contain any character.
     let (_, after_name) = text.rsplit_once(')')?;
     after_name.split_whitespace().nth(number - 3)?.parse().ok()
 }
@@ -83,7 +82,7 @@ fn status_bytes(name: &str) -> Option<f64> {
     Some(kibibytes * 1024.0)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 open files")]
+#[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
 fn open_files() -> Option<f64> {
     Some(fs::read_dir("/proc/self/fd").ok()?.count() as f64)
 }
@@ -105,7 +104,7 @@ fn limit(name: &str) -> Option<f64> {
     }
 }
 
-/// Bytes of everything in this process's network namespace, as every exporter counts them.
+/// Returns the traffic of the whole network namespace, as other exporters do.
 fn network_bytes(field: &str) -> Option<f64> {
     let text = fs::read_to_string("/proc/self/net/netstat").ok()?;
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt: "));

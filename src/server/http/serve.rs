@@ -1,4 +1,4 @@
-//! Listening: connections, TLS, and a stop that lets requests finish.
+//! The accept loop: connections, TLS and graceful shutdown.
 
 use std::{
     convert::Infallible,
@@ -47,23 +47,23 @@ use crate::{
 };
 use base::tls;
 
-/// How long a TLS handshake may take. Each has a task of its own, so a slow one holds up no other.
+/// TLS handshake timeout. Each handshake runs in its own task, so a slow one delays no other.
 const TLS_HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// How long requests under way may take after a stop: etcd's own limit for a request, 5 s and two
-/// election timeouts. Then their connections are cut.
+/// Time for in-flight requests to finish on shutdown before their connections are closed. Equals
+/// etcd's request timeout: 5 s plus two election timeouts.
 const FINISH_MAX: Duration = Duration::from_secs(7);
 
-/// How long to wait if no connection can be accepted, mostly because file descriptors run out.
+/// Delay after a failed accept, usually caused by running out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// What each connection may do, and how long it may be silent. Unlike etcd, hyper cannot refuse
-/// clients that ping too often.
+/// Per-connection limits and keepalive settings. Unlike etcd, hyper cannot reject clients that ping
+/// too often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connections {
-    /// HTTP/2 streams that a connection may have open; `None` for no limit.
+    /// Maximum concurrent HTTP/2 streams; `None` for no limit.
     pub streams_max: Option<u32>,
-    /// Silence after which a client is pinged; `None` for never.
+    /// Idle time before a keepalive ping; `None` disables pings.
     pub ping_after: Option<Duration>,
     pub ping_patience: Duration,
 }
@@ -72,7 +72,7 @@ impl From<&Settings> for Connections {
     fn from(settings: &Settings) -> Connections {
         let (interval, timeout) =
             (settings.grpc_keepalive_interval, settings.grpc_keepalive_timeout);
-        // As in etcd, zero for either of them switches pings off.
+        // As in etcd, 0 for either setting disables pings.
         let pings = !interval.is_zero() && !timeout.is_zero();
         Connections {
             streams_max: Some(settings.max_concurrent_streams).filter(|most| *most < u32::MAX),
@@ -82,30 +82,30 @@ impl From<&Settings> for Connections {
     }
 }
 
-/// Streams that a client may open and reset before we have seen them. Every call that times out
-/// while this member is too busy to read is one. Go's server has no such limit, so no client
-/// expects one; this is far more than a socket's buffer holds.
+/// Maximum streams that a client may open and reset before the server accepts them. Each RPC that
+/// times out while this member is too busy to read counts. Go's server has no such limit, so
+/// clients expect none; this value is far more than a socket buffer holds.
 const HTTP2_RESETS_PENDING_MAX: usize = 1_000_000;
 
-/// Unread bytes of one stream, after which flow control makes its client wait.
+/// Flow control window of a stream.
 const HTTP2_STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-/// Unread bytes of a connection: the most that HTTP/2 allows, so that, as in Go's server, only
-/// streams wait, and none for another. h2 also closes a connection whose unread DATA frames, at up
-/// to 256 bytes each, exceed half of this. That is four million frames; a full stream window holds
+/// Flow control window of a connection. It is the HTTP/2 maximum so that, as in Go's server, one
+/// stream never blocks another. h2 also closes a connection whose unread DATA frames, counted at up
+/// to 256 bytes each, exceed half of this. That is 4 million frames; a full stream window holds
 /// 210,000 of the smallest messages.
 const HTTP2_CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// Bytes of a request's headers: as many as Go's server accepts. Tokens and what proxies add exceed
-/// the 16 KiB that hyper would allow.
+/// Maximum size of request headers, as in Go's server. Tokens and proxy headers can exceed hyper's
+/// default of 16 KiB.
 const HEADER_BYTES_MAX: u32 = (1 << 20) + 4096;
 
-/// Header lines of an HTTP/1.1 request. Go has no limit; hyper reserves room for this many with
-/// each request, and would take 100.
+/// Maximum header lines of an HTTP/1.1 request. Go has no limit; hyper allocates this many per
+/// request, and defaults to 100.
 const HEADER_LINES_MAX: usize = 4096;
 
-/// Returns the TLS settings for each new connection, so that renewed certificates are used at once.
-/// They offer `h2` and `http/1.1`; without the first no gRPC client connects.
+/// Returns the TLS config for each new connection, so that renewed certificates apply immediately.
+/// It offers `h2`, which gRPC clients require, and `http/1.1`.
 pub type TlsSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 
 /// A bound socket.
@@ -114,7 +114,7 @@ pub enum Listener {
     Unix(UnixListener),
 }
 
-/// What a listener serves: gRPC calls, and pages for all other requests.
+/// The services of a listener: gRPC, and HTTP routes for all other requests.
 #[derive(Clone)]
 pub struct Front {
     pub grpc: Ways,
@@ -128,13 +128,13 @@ impl From<Router> for Front {
     }
 }
 
-/// A response to come.
+/// The response future of a router or of the fast path.
 type Answering = Either<RouteFuture<Infallible>, Map<BoxFuture<'static, Response>, Sure>>;
 type Sure = fn(Response) -> Result<Response, Infallible>;
 
 impl Front {
     fn call(&self, request: Request<Incoming>) -> Answering {
-        // Calling a router needs a mutable one: a clone is only a pointer.
+        // `Service::call` needs a mutable router. Cloning one only copies a pointer.
         if !is_grpc(&request) {
             let request = request.map(ReadToEnd::new);
             return Either::Left(tower::Service::call(&mut self.pages.clone(), request));
@@ -150,8 +150,8 @@ impl Front {
     }
 }
 
-/// What is served with TLS and without. If both are, the first byte of a connection tells which one
-/// the client uses, as in etcd.
+/// The plaintext and TLS services of a listener. If both are set, the first byte of a connection
+/// selects one, as in etcd.
 #[derive(Clone, Default)]
 pub struct Fronts {
     pub plain: Option<Front>,
@@ -165,8 +165,8 @@ impl From<Router> for Fronts {
     }
 }
 
-/// Serves all connections that there are places for until `shutdown`, and returns when the last of
-/// them has finished or been cut.
+/// Serves connections within `limiter`'s limit until `shutdown`. Returns once all have finished or
+/// been closed.
 pub async fn serve(
     listener: Listener,
     fronts: Fronts,
@@ -183,7 +183,7 @@ pub async fn serve(
                 connections.spawn(server.clone().connection(socket, place));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
+                tracing::warn!(%error, "failed to accept connection");
                 sleep(ACCEPT_RETRY).await;
             }
         }
@@ -191,20 +191,20 @@ pub async fn serve(
     listener.close();
     connections.close();
     if timeout(FINISH_MAX, connections.wait()).await.is_err() {
-        tracing::warn!(connections = connections.len(), "cutting connections that do not finish");
+        tracing::warn!(connections = connections.len(), "timed out draining connections");
         cut.cancel();
         connections.wait().await;
     }
 }
 
-/// A connection as it was accepted.
+/// An accepted connection.
 enum Socket {
     Tcp(tokio::net::TcpStream, SocketAddr),
     Unix(tokio::net::UnixStream),
 }
 
 impl Listener {
-    /// `None` for a socket without ports.
+    /// Returns the TCP port, or `None` for a Unix socket.
     pub fn local_port(&self) -> Option<u16> {
         match self {
             Listener::Tcp(listener) => listener.local_addr().ok().map(|local| local.port()),
@@ -212,8 +212,8 @@ impl Listener {
         }
     }
 
-    /// Returns a connection that has a place. The place is taken only once there is a connection,
-    /// so none is closed for one that does not come.
+    /// Accepts a connection, then acquires its slot. This order avoids evicting a connection when
+    /// no client is waiting.
     async fn next(&self, places: &Places) -> io::Result<(Socket, Place)> {
         let socket = self.accept().await?;
         Ok((socket, places.take().await))
@@ -223,9 +223,9 @@ impl Listener {
         match self {
             Listener::Tcp(listener) => {
                 let (socket, from) = listener.accept().await?;
-                // If the peer is already gone, the first read shows it.
+                // If the peer has disconnected, the first read reports it.
                 let _ = socket.set_nodelay(true);
-                // IPv4 addresses look like this on an IPv6 socket.
+                // Unwrap IPv4-mapped addresses from a dual-stack socket.
                 let from = match from.ip().to_canonical() {
                     IpAddr::V4(ip) => SocketAddr::from((ip, from.port())),
                     IpAddr::V6(_) => from,
@@ -236,13 +236,13 @@ impl Listener {
         }
     }
 
-    /// Accepts no more connections, and removes the file of a Unix socket.
+    /// Closes the listener, and removes the file of a Unix socket.
     fn close(self) {
         if let Listener::Unix(listener) = &self
             && let Ok(address) = listener.local_addr()
             && let Some(path) = address.as_pathname()
         {
-            let _ = std::fs::remove_file(path); // gone already, or left for the next start
+            let _ = std::fs::remove_file(path); // best effort; the next start cleans up
         }
     }
 }
@@ -256,7 +256,7 @@ struct Server {
     cut: CancellationToken,
 }
 
-/// The first byte of every TLS connection, and of no other.
+/// The TLS handshake record type. Starts every TLS connection and no plaintext one.
 const TLS_HANDSHAKE: u8 = 22;
 
 impl Server {
@@ -355,7 +355,7 @@ impl Server {
                     () = self.cut.cancelled() => return,
                 }
             }
-            // The calls that wait have not been started: they can be made elsewhere.
+            // Queued RPCs have not started, so the client can safely retry them elsewhere.
             () = place.is_wanted() => {
                 if place.has_calls_waiting() {
                     return;
@@ -370,13 +370,13 @@ impl Server {
             let remote_addr = from.map(|from| from.to_string()).unwrap_or_default();
             tracing::warn!(remote_addr, limit = "header_too_large", "{LIMIT_EXCEEDED}");
         } else {
-            tracing::debug!(error, "a connection ended with an error");
+            tracing::debug!(error, "connection closed with error");
         }
     }
 }
 
-/// The client at the other end of a connection. Requests carry its address, and the name in its
-/// certificate, if it has shown one.
+/// The hyper service of one connection. Adds the client's address and certificate name, if any, to
+/// each request.
 struct Visitor {
     front: Front,
     from: Option<SocketAddr>,
@@ -407,19 +407,19 @@ impl Service<Request<Incoming>> for Visitor {
     }
 }
 
-/// Whether the request only asks about the member's health: all pages do, except the gateway's.
+/// Returns whether a request needs no RPC permit: the gRPC health check and all non-gateway HTTP.
 fn is_probe(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
     if is_grpc(request) { path == "/grpc.health.v1.Health/Check" } else { !path.starts_with("/v3") }
 }
 
-/// In etcd's words.
+/// Identical to etcd's log message.
 const REJECTED: &str = "rejected connection on client endpoint";
 
-/// Speaks HTTP/2 or HTTP/1.1, whichever the client begins with.
+/// Configures a server that detects HTTP/2 or HTTP/1.1 from the client's first bytes.
 fn protocols(settings: Connections, calls: Started) -> Builder<Started> {
     let mut builder = Builder::new(calls);
-    // As in etcd, silence between two requests does not end a connection.
+    // As in etcd, idle connections do not time out.
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -432,7 +432,7 @@ fn protocols(settings: Connections, calls: Started) -> Builder<Started> {
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(settings.streams_max)
         .max_pending_accept_reset_streams(HTTP2_RESETS_PENDING_MAX)
-        // Counted over a connection's whole life, so a long-lived one would reach any limit.
+        // h2 counts these over a connection's lifetime, so a long-lived one would hit any limit.
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(HTTP2_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(HTTP2_CONNECTION_WINDOW_BYTES)

@@ -1,4 +1,4 @@
-//! Compaction that no client asks for: the leader proposes it, by time or by revisions.
+//! Auto-compaction: the leader proposes compactions in periodic or revision mode.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -11,25 +11,25 @@ use crate::{
 };
 use base::proto::etcdserverpb::CompactionRequest;
 
-/// What is kept.
+/// The amount of history to retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// This much time.
+    /// Periodic mode: retains this much time.
     Period(Duration),
-    /// This many revisions.
+    /// Revision mode: retains this many revisions.
     Revisions(u64),
 }
 
-/// Longest time between compactions, however long the period, as in etcd.
+/// Maximum interval between compactions, however long the period, as in etcd.
 const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Looks at the revision in one interval: how exact a period is.
+/// Revision samples per compaction interval. Determines the precision of the retention period.
 const LOOKS: u32 = 10;
 
-/// How often revisions are counted, as in etcd.
+/// Compaction interval in revision mode, as in etcd.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Compacts from time to time while this member leads.
+/// Runs auto-compaction. Proposes only while this member is the leader.
 pub async fn run(node: Node, retention: Retention) {
     match retention {
         Retention::Period(period) => by_time(node, period).await,
@@ -42,8 +42,8 @@ async fn by_time(node: Node, period: Duration) {
     loop {
         tokio::time::sleep(history.pause()).await;
         let Some(revision) = history.look(current(&node), Instant::now()) else { continue };
-        // Followers keep the history too, for the day when they lead; a standby compacts when its
-        // source does.
+        // Followers sample too, in case they become leader. A standby compacts when its source
+        // cluster does.
         if !node.membership.raft.leads() || !node.passage.stage().takes_writes() {
             continue;
         }
@@ -105,10 +105,10 @@ async fn by_revisions(node: Node, count: u64) {
     }
 }
 
-/// What the revision was, as far back as the period goes.
+/// Revision samples that cover one retention period.
 struct History {
     period: Duration,
-    /// One for each look, oldest first; one more than a period has looks.
+    /// Oldest first. Holds one more than the number of samples per period.
     revisions: VecDeque<i64>,
     last: Instant,
     /// Time to the next compaction: the whole period before the first one.
@@ -126,7 +126,7 @@ impl History {
         (self.period.min(INTERVAL_MAX) / LOOKS).max(Duration::from_millis(1))
     }
 
-    /// Notes the revision, and returns that of one period ago if it is time to compact.
+    /// Records `revision`. If a compaction is due, returns the revision of one period ago.
     fn look(&mut self, revision: i64, now: Instant) -> Option<i64> {
         let looks = self.period.as_nanos() / self.pause().as_nanos() + 1;
         self.revisions.push_back(revision);
@@ -149,7 +149,7 @@ fn current(node: &Node) -> i64 {
     node.watch.head().get()
 }
 
-/// A revision that has been compacted already counts as done.
+/// Compacts at `revision`. An already compacted revision counts as success.
 async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
     let request = CompactionRequest { revision, physical: false };
     match node.passage.compact_here(request).await {
@@ -163,8 +163,8 @@ async fn compact(node: &Node, revision: i64) -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    /// Looks after every pause; the revision grows by one each time. After which pauses something
-    /// was compacted, and what.
+    /// Takes `samples` samples of a revision that grows by 1 each time. Returns the sample number
+    /// and revision of each compaction.
     fn compactions(period: Duration, looks: u32) -> Vec<(u32, i64)> {
         let start = Instant::now();
         let mut history = History::new(period, start);
@@ -182,11 +182,11 @@ mod tests {
     #[test]
     fn what_is_older_than_the_period_goes() {
         let minutes = |minutes: u64| Duration::from_secs(minutes * 60);
-        // Ten looks in a period of up to an hour, and each compaction keeps the last ten.
+        // A period of up to 1 h has 10 samples, and each compaction keeps the last 10.
         let short = [(10, 1), (20, 10), (30, 20)];
         assert_eq!(compactions(minutes(5), 30), short);
         assert_eq!(compactions(minutes(60), 30), short);
-        // A longer one is waited for once, and then served every hour.
+        // With a longer period, compaction runs hourly after the first full period.
         assert_eq!(compactions(minutes(180), 50), [(30, 1), (40, 10), (50, 20)]);
     }
 

@@ -1,4 +1,4 @@
-//! Putting a member together, and what it says to others from then on.
+//! Member startup: wires the components together and dispatches peer requests.
 
 pub(crate) mod applied_state;
 pub(crate) mod apply_notifier;

@@ -1,11 +1,10 @@
-//! Compaction in the background, and the hashes that it leaves.
+//! Background compaction and the compaction hash cache.
 //!
-//! As in etcd, a member remembers HashKV for the revisions that it last compacted at, made from all
-//! that was there before, and answers with it until it restarts.
+//! As in etcd, a member computes HashKV for each compact revision before removing anything, and
+//! serves the most recent of these hashes until it restarts.
 //!
-//! The work gives way to requests until the next compaction comes before it is done. From then on
-//! it takes its full share of the processor and makes no pauses, or history would grow without
-//! bound.
+//! Compaction normally yields to requests. If the next compaction arrives before it finishes, it
+//! stops yielding and sleeping, because history would otherwise grow without bound.
 
 pub(crate) mod hashes;
 
@@ -28,48 +27,47 @@ use crate::{
 };
 use base::{sync::watch, telemetry::METERS, types::Revision};
 
-/// Revisions in one batch where `--compaction-batch-limit` is not positive, as in etcd.
+/// Revisions per batch if `--compaction-batch-limit` is not positive, as in etcd.
 const BATCH: usize = 1000;
 
-/// Batches in one step of a compaction that is behind: after each step it waits its turn among the
-/// requests.
+/// Batches per step when compaction is behind. The task yields to the runtime after each step.
 const BATCHES_BEHIND: usize = 64;
 
-/// Hashes that are remembered, as in etcd.
+/// Number of cached compaction hashes, as in etcd.
 const HASHES_MAX: usize = 10;
 
-/// What the apply thread tells about compactions, and what became of them. Clones share it.
+/// Schedules the physical work of applied compactions and tracks its progress. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Compactions(Arc<Shared>);
 
 struct Shared {
     wake: Notify,
     state: Mutex<State>,
-    /// The floor below which nothing is left.
+    /// The revision up to which physical compaction is complete.
     done: watch::Sender<Option<Revision>>,
     settings: Settings,
 }
 
 #[derive(Default)]
 struct State {
-    /// The floor to work towards, until it is reached. No compaction up to it is due to be hashed.
+    /// The compact revision being removed up to, if any. No compaction up to it awaits hashing.
     floor: Option<Revision>,
-    /// Not hashed yet, oldest first; no more than are remembered.
+    /// Compactions not yet hashed, oldest first. At most [`HASHES_MAX`].
     due: VecDeque<Compacted>,
     hashes: VecDeque<HashKv>,
-    /// What is being worked towards, and since when.
+    /// The revision and start time of the latest unfinished compaction.
     begun: Option<(Revision, Instant)>,
 }
 
 impl Compactions {
-    /// `floor` is the one that the store begins with.
+    /// `target` is the store's compact revision at startup.
     pub(crate) fn new(floor: Option<Revision>, settings: Settings) -> Compactions {
         let (done, _) = watch::channel(None);
         let state = Mutex::new(State { floor, ..State::default() });
         Compactions(Arc::new(Shared { wake: Notify::new(), state, done, settings }))
     }
 
-    /// A compaction was applied.
+    /// Schedules a compaction that has been applied.
     pub(crate) fn add(&self, compacted: Compacted) {
         let mut state = self.lock();
         state.begun = Some((compacted.to, Instant::now()));
@@ -77,28 +75,28 @@ impl Compactions {
         self.0.wake.notify_one();
     }
 
-    /// The store was replaced by one with this floor.
+    /// Resets the state after the store was replaced by one with compact revision `target`.
     pub(crate) fn replaced(&self, floor: Option<Revision>) {
         *self.lock() = State { floor, ..State::default() };
         self.0.wake.notify_one();
     }
 
-    /// HashKV as it was when the store was compacted at this revision, if that is remembered.
+    /// Returns the cached hash of the compaction at `revision`, if any.
     pub(crate) fn hash_at(&self, revision: i64) -> Option<HashKv> {
         self.lock().hashes.iter().find(|hash| hash.hash_revision == revision).copied()
     }
 
-    /// What is remembered, oldest first.
+    /// Returns the cached hashes, oldest first.
     pub(crate) fn hashes(&self) -> Vec<HashKv> {
         self.lock().hashes.iter().copied().collect()
     }
 
-    /// How far compaction has physically come, and its changes.
+    /// Subscribes to the revision up to which physical compaction is complete.
     pub(crate) fn done(&self) -> watch::Receiver<Option<Revision>> {
         self.0.done.subscribe()
     }
 
-    /// Removes compacted versions until Raft has ended.
+    /// Removes compacted versions until Raft stops.
     pub(crate) async fn run(self, storage: Storage, raft: Raft) {
         let mut compactor = Compactor::default();
         while !raft.is_stopped() {
@@ -106,17 +104,17 @@ impl Compactions {
                 Ok(true) if self.is_behind() => tokio::task::yield_now().await,
                 Ok(true) => tokio::time::sleep(self.0.settings.compaction_sleep_interval).await,
                 Ok(false) => self.0.wake.notified().await,
-                // The same trouble stops the apply thread, and with it the member.
+                // The same error will stop the apply thread, and with it the member.
                 Err(error) => {
-                    warn!(%error, "a compaction could not go on");
+                    warn!(%error, "failed to compact");
                     self.0.wake.notified().await;
                 }
             }
         }
     }
 
-    /// Whether there is more to do at once. What has been hashed is removed before the next hash is
-    /// made: each reads all that is still there, and one might always be due.
+    /// Runs one step and returns whether work remains. Removal takes priority over hashing, because
+    /// each hash scans all remaining rows and a hash might always be pending.
     async fn step(
         &self,
         storage: &Storage,
@@ -135,7 +133,7 @@ impl Compactions {
         (state.floor, state.due.front().copied())
     }
 
-    /// Whether more than one compaction is waiting or being worked on.
+    /// Returns whether more than one compaction is queued or in progress.
     fn is_behind(&self) -> bool {
         let state = self.lock();
         usize::from(state.floor.is_some()) + state.due.len() > 1
@@ -147,7 +145,7 @@ impl Compactions {
         let hash = off_thread(move || ahead_if(is_behind, hash)).await?;
         let mut state = self.lock();
         state.floor = state.floor.max(Some(to));
-        // The store may have been replaced meanwhile, or too many compactions may have followed.
+        // The entry is gone if the store was replaced or the queue overflowed meanwhile.
         if state.due.front() == Some(&compacted) {
             state.due.pop_front();
             push(&mut state.hashes, hash);
@@ -179,7 +177,7 @@ impl Compactions {
         Ok(())
     }
 
-    /// Logged in etcd's words and counted, once for each compaction.
+    /// Updates the metrics and emits etcd's log line, once per compaction.
     fn tell_finished(&self, floor: Revision) {
         let (begun, hash) = {
             let mut state = self.lock();
@@ -196,7 +194,7 @@ impl Compactions {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().expect("no code panics while it holds this lock")
+        self.0.state.lock().expect("lock poisoned")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Leases as clients see them: keep-alive and remaining time, answered by the leader's clock.
+//! Client lease requests: keep-alive, time-to-live and listing. All use the leader's clock.
 
 pub(crate) mod lessor;
 
@@ -26,20 +26,21 @@ use base::{
     types::LeaseId,
 };
 
-/// In place of a lease's seconds: other members must first be told that it has its full time again.
+/// Sentinel TTL in a batch response: the lease cannot be renewed until the reset of its remaining
+/// TTL has been replicated.
 pub(crate) const NOT_YET: i64 = -1;
 
-/// Renewals that wait for the next round. Further ones wait for a place in the queue.
+/// Maximum number of renewals queued for the next batch. Further callers block.
 const QUEUE_MAX: usize = 4096;
 
-/// Renewals that ask the leader one by one at the same time. Each takes one of the 4,096 request
-/// slots of the connection that also carries votes and heartbeats.
+/// Maximum number of concurrent unbatched renewals. Each takes one of the 4,096 request slots of
+/// the connection that also carries votes and heartbeats.
 const SINGLE_RENEWALS_MAX: usize = 1024;
 
-/// A renewal that waits for a round. It is dropped if it has to be asked for by itself.
+/// A queued renewal. Dropping the sender makes the caller fall back to an unbatched renewal.
 type Waiting = (LeaseId, oneshot::Sender<i64>);
 
-/// What is left of a lease.
+/// The remaining and granted TTL of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimeToLive {
     /// Seconds left, rounded down.
@@ -47,7 +48,7 @@ pub struct TimeToLive {
     pub granted_secs: i64,
 }
 
-/// Leases as clients see them. Clones share everything.
+/// Serves client lease requests through the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Leases {
     raft: Raft,
@@ -59,7 +60,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// The handle, and the task that makes rounds of renewals until every handle is gone.
+    /// Returns the handle and the renewal batching task, which runs until all handles are dropped.
     pub(crate) fn new(
         raft: Raft,
         leader: Leader,
@@ -74,10 +75,11 @@ impl Leases {
         (leases, coalesce::share(inbox, QUEUE_MAX, round))
     }
 
-    /// Renews a lease through the leader. The granted seconds; `None` when there is no such lease.
+    /// Renews a lease through the leader. Returns its granted TTL in seconds, or `None` if it does
+    /// not exist.
     ///
     /// # Errors
-    /// No leader could be asked in time.
+    /// Fails if no leader responds in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         let (deadline, (sender, answer)) = (self.deadline(), oneshot::channel());
         let shared = async {
@@ -86,16 +88,16 @@ impl Leases {
         };
         let ttl = match timeout_at(deadline, shared).await.map_err(|_| Error::Timeout)? {
             Some(ttl) => ttl,
-            // Boxed: it is large and rare.
+            // Boxed because the future is large and rarely needed.
             None => Box::pin(self.renew_alone(id, deadline)).await?,
         };
         Ok((ttl > 0).then_some(ttl))
     }
 
-    /// `None` when there is no such lease.
+    /// Returns the TTL of a lease, or `None` if it does not exist.
     ///
     /// # Errors
-    /// No leader could be asked in time.
+    /// Fails if no leader responds in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
         let reply = self.ask(LeaseTimeToLive { id: id.get() }, self.deadline()).await?;
         if reply.gone {
@@ -105,21 +107,21 @@ impl Leases {
         Ok(Some(TimeToLive { remaining_secs, granted_secs }))
     }
 
-    /// All leases, the next to run out first, and the view that they were read from.
+    /// Returns all leases in order of expiry, with the view they were read from.
     ///
     /// # Errors
-    /// No leader could be asked in time, or the store can't be read.
+    /// Fails if no leader responds in time or the store cannot be read.
     pub async fn list(&self) -> Result<(View, Vec<LeaseId>), Error> {
         let order = self.ask(LeaseOrder {}, self.deadline()).await?;
         let places: HashMap<i64, usize> = order.ids.into_iter().zip(0..).collect();
-        // Which leases there are is read here: the leader may have been deposed since.
+        // Take only the order from the leader, which may have been deposed since.
         let view = self.reader.view(Freshness::Linearizable).await?;
         let mut ids: Vec<LeaseId> = view.leases()?.into_iter().map(|lease| lease.id).collect();
         ids.sort_by_key(|id| places.get(&id.get()).copied().unwrap_or(usize::MAX));
         Ok((view, ids))
     }
 
-    /// Asks the leader outside of a round. The granted seconds; 0 when there is no such lease.
+    /// Renews one lease outside a batch. Returns the granted TTL, or 0 if it does not exist.
     async fn renew_alone(&self, id: LeaseId, deadline: Instant) -> Result<i64, Error> {
         let slot = timeout_at(deadline, self.single_renewals.acquire()).await;
         let _slot = slot.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
@@ -130,7 +132,7 @@ impl Leases {
         Instant::now() + self.raft.with_elections(self.timeout)
     }
 
-    /// Asks until a leader answers. Asking twice is safe: a renewal renewed is a renewal.
+    /// Retries `request` until a leader responds. Lease requests are idempotent, so this is safe.
     async fn ask<Q: Question + Clone>(
         &self,
         question: Q,
@@ -150,14 +152,14 @@ impl Leases {
     }
 }
 
-/// Asks the leader once for all. Those that it does not renew, for whatever reason, ask again by
-/// themselves: a leader of release 0.1.0 knows no other way.
+/// Renews a batch of leases with one request. Any lease that is not renewed falls back to an
+/// unbatched renewal, the only kind that a 0.1.0 leader supports.
 async fn renew_together(leader: Leader, waiting: Vec<Waiting>, timeout: Duration) {
     let ids = waiting.iter().map(|(id, _)| id.get()).collect();
     let asked = leader.ask_while_it_leads(LeasesRenew { ids }, leader.with_elections(timeout));
     let ttls = asked.await.map(|reply| reply.ttls).unwrap_or_default();
     for ((_, answer), ttl) in waiting.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != NOT_YET) {
-        // A client that has given up needs no answer.
+        // The client may have cancelled.
         let _ = answer.send(ttl);
     }
 }

@@ -1,4 +1,4 @@
-//! How long the log is kept: for a restart of this member, and for members that are behind.
+//! Raft log retention: keeps the entries needed for a local restart and for lagging members.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,36 +10,36 @@ use crate::{
 };
 use base::log::Meter;
 
-/// How often to check whether the state should be flushed.
+/// Default interval between flush checks.
 const TURN: Duration = Duration::from_millis(500);
 
-/// Bytes a second at which the log may grow. On a small disk, checks are frequent enough that it
-/// can't grow by more than its share between two of them.
+/// Assumed maximum log growth in bytes per second. On a small disk, checks are frequent enough that
+/// the log cannot grow by more than its disk share between two checks.
 const GROWTH_MAX: f64 = (512 << 20) as f64;
 
-/// Bytes of log at which the state is flushed: some 50,000 small puts, which a restart may have to
-/// replay. Less is not worth its files, which each search has to look at and which are soon merged.
+/// Log bytes that trigger a flush: about 50,000 small puts, which a restart may have to replay.
+/// Smaller flushes create files that slow down every lookup and are soon compacted anyway.
 const FLUSH_BYTES: u64 = 16 << 20;
 
-/// The default of `--snapshot-count`, and kubeadm's value. Only a lower one asks for a short log.
+/// The default `--snapshot-count`, also used by kubeadm. Only a lower value shortens the log.
 const USUAL_ENTRIES: u64 = 10_000;
 
-/// Bytes that the log may take on disk, the newest segments aside: what a member that was away can
-/// still be sent entry by entry. Much more than that, and a snapshot is quicker.
+/// Maximum log size on disk, excluding the newest segments. A returning member can catch up this
+/// far from the log; much beyond it, a snapshot is faster.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 
-/// On a small disk the log of a member with keys takes at most one part in this many.
+/// On a small disk, a non-witness's log takes at most the disk size divided by this.
 const DISK_SHARE: u64 = 8;
 
-/// For a member that catches up, the log may take one part in this many of the disk's free space.
+/// While a member catches up, the log may grow by the free space divided by this.
 const FREE_SHARE: u64 = 2;
 
-/// Has the state flushed and the log purged when it is due.
+/// Schedules store flushes and log purges.
 pub(crate) struct Retainer {
     pub(crate) raft: Raft,
     pub(crate) storage: Storage,
     pub(crate) log: Meter,
-    /// Where it is; `None` where it takes no disk.
+    /// `None` if the log is not on disk.
     pub(crate) log_dir: Option<PathBuf>,
     pub(crate) settings: Settings,
     pub(crate) bytes_max: u64,
@@ -48,11 +48,11 @@ pub(crate) struct Retainer {
 }
 
 impl Retainer {
-    /// Flushes when enough has been applied, and then purges unless a member is catching up. Purges
-    /// in any case when the log is too large.
+    /// Flushes once enough entries are applied, then purges unless a member is catching up. Always
+    /// purges a log that is too large.
     pub(crate) async fn run(self) {
         let Retainer { raft, storage, settings, .. } = &self;
-        // What was replayed at the start is not durable yet, and would be replayed again.
+        // Entries replayed at startup are not durable yet, so they count as unflushed.
         let mut flushed = storage.durable().map_or(0, |id| id.index);
         // openraft purges only as far as its last snapshot.
         let mut purgeable = flushed;
@@ -69,7 +69,7 @@ impl Retainer {
                 flushed = raft.applied().index();
                 if is_awaited && !is_full {
                     let storage = storage.clone();
-                    // A store that fails here also fails the next write, and that ends the member.
+                    // Safe to ignore: the next write would fail too, which is fatal.
                     let _ = off_thread(move || storage.flush()).await;
                 } else {
                     purgeable = flushed;
@@ -82,8 +82,8 @@ impl Retainer {
         }
     }
 
-    /// On a nearly full disk, the index up to which entries should go: all but the newest segment,
-    /// as far as no connected follower needs them.
+    /// If a disk is nearly full, returns the index to purge up to: everything but the newest
+    /// segment, except entries that a connected follower needs.
     fn excess_if_tight(&self) -> Option<u64> {
         let dir = self
             .log_dir
@@ -95,9 +95,9 @@ impl Retainer {
         Some(excess.min(self.raft.applied().index().saturating_sub(lag.unwrap_or(0))))
     }
 
-    /// A member that is sent the whole state needs all that is written meanwhile, and then all that
-    /// is written while it is sent that. If its link carries more than the writes, this is never
-    /// more than the size of the state.
+    /// Returns the current log size limit. A member that receives a snapshot needs the entries
+    /// written during the transfer, and then those written while it catches up. If its link is
+    /// faster than the write rate, these never exceed the size of the state.
     fn bytes_max(&self, is_awaited: bool) -> u64 {
         if !is_awaited {
             return self.bytes_max;
@@ -107,23 +107,23 @@ impl Retainer {
     }
 }
 
-/// Bytes that the log of a member with keys may take on the disk of this directory.
+/// Returns the log size limit of a non-witness whose log is in `dir`.
 pub(crate) fn log_bytes_max(dir: Option<&PathBuf>) -> u64 {
     dir.map_or(LOG_BYTES_MAX, |dir| share_of_disk(dir, DISK_SHARE, LOG_BYTES_MAX))
 }
 
-/// Time between two checks of a log that may take `share` bytes of its disk.
+/// Returns the check interval for a log that may take `share` bytes of its disk.
 fn check_interval(share: u64) -> Duration {
     Duration::from_secs_f64(share as f64 / GROWTH_MAX).clamp(TURN / 20, TURN)
 }
 
-/// Whether so many entries since the last flush, with so many bytes, call for the next one.
+/// Returns whether the `entries` and `bytes` logged since the last flush warrant another.
 fn is_enough(entries: u64, bytes: u64, snapshot_count: u64) -> bool {
     let is_short_log_full = snapshot_count < USUAL_ENTRIES && entries >= snapshot_count;
     (entries > 0 && bytes >= FLUSH_BYTES) || is_short_log_full
 }
 
-/// `least` and the size of the state, as far as the disk has room for it next to the present log.
+/// Returns `min` plus the state size, limited by the disk space available to the log.
 fn bytes_max(least: u64, state: u64, log: u64, free: Option<u64>) -> u64 {
     let room = free.map_or(u64::MAX, |free| log + free / FREE_SHARE);
     least.saturating_add(state).min(room).max(least)
@@ -138,7 +138,7 @@ mod tests {
         let usual = Settings::default().snapshot_count;
         assert!(!is_enough(3 * usual, FLUSH_BYTES - 1, usual));
         assert!(is_enough(1, FLUSH_BYTES, usual));
-        assert!(!is_enough(0, FLUSH_BYTES, usual), "none of them has been applied");
+        assert!(!is_enough(0, FLUSH_BYTES, usual), "no entry has been applied");
         assert!(is_enough(usual - 1, 1, usual - 1));
     }
 

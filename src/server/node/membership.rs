@@ -1,9 +1,9 @@
-//! Changing who belongs to the cluster.
+//! Membership changes.
 //!
-//! The membership list is replicated state like any other; Raft's own membership follows it. A
-//! command changes the list, and the leader then brings Raft's voters and learners in line with it,
-//! one step at a time (`reconcile.rs`). So an added voter counts for quorums only once it has
-//! caught up.
+//! The membership list is ordinary replicated state, and the Raft configuration follows it. A
+//! command changes the list; the leader then reconciles Raft's voters and learners with it, one
+//! step at a time (`reconcile.rs`). A new voter therefore counts towards the quorum only after it
+//! has caught up.
 
 pub(crate) mod address_lookup;
 pub(crate) mod join;
@@ -37,7 +37,7 @@ use base::{
     types::{Identity, MemberId},
 };
 
-/// The membership list and its changes. Clones share everything.
+/// Reads and changes the membership list. Cheap to clone.
 #[derive(Clone)]
 pub struct Membership {
     pub(crate) identity: Identity,
@@ -47,7 +47,7 @@ pub struct Membership {
     pub(crate) reader: Reader,
     pub(crate) settings: Settings,
     pub(crate) timeout: Duration,
-    /// Why this member ends, once another member has told it.
+    /// The reason this member must exit, once a peer has reported one.
     pub(crate) ended: watch::Receiver<Option<Ended>>,
 }
 
@@ -55,20 +55,20 @@ pub struct Membership {
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 impl Membership {
-    /// The list, as this member has it or as a quorum has it.
+    /// Returns the membership list, by a linearizable or a local read.
     ///
     /// # Errors
-    /// No leader could be asked in time, or the store can't be read.
+    /// Fails if no leader responds in time or the store cannot be read.
     pub async fn list(&self, linearizable: bool) -> Result<Vec<Member>, Error> {
         let freshness = if linearizable { Freshness::Linearizable } else { Freshness::Any };
         let members = self.reader.view(freshness).await?.members()?;
         Ok(members.rows.into_iter().map(|row| row.member).collect())
     }
 
-    /// The new member, and the list with it. Peer URLs have been checked.
+    /// Adds a member, and returns it with the new list. The caller has validated `peer_urls`.
     ///
     /// # Errors
-    /// The change was refused, or its outcome is unknown.
+    /// Fails if the change is rejected or its outcome is unknown.
     pub async fn add(
         &self,
         peer_urls: Vec<String>,
@@ -78,7 +78,7 @@ impl Membership {
         self.may_add(&members, learner)?;
         refuse_taken(&members, None, &peer_urls)?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        // etcd has no token here: the time tells this member from all that were ever added.
+        // etcd uses no cluster token here: the timestamp makes the id unique.
         let id = membership::ids::member_id(&peer_urls, "", now.ok().map(|now| now.as_secs()));
         let member =
             Member { id: id.0, peer_ur_ls: peer_urls, is_learner: learner, ..Default::default() };
@@ -90,10 +90,10 @@ impl Membership {
         self.change(Operation::MemberAdd(add)).await
     }
 
-    /// The list without the member.
+    /// Removes a member and returns the new list.
     ///
     /// # Errors
-    /// The change was refused, or its outcome is unknown.
+    /// Fails if the change is rejected or its outcome is unknown.
     pub async fn remove(&self, id: MemberId) -> Result<Vec<Member>, Error> {
         self.may_remove(id).await?;
         match id == self.identity.member {
@@ -102,8 +102,8 @@ impl Membership {
         }
     }
 
-    /// Removes this member. The leader stops replicating to it at some point, so it may never see
-    /// the removal in its own log. That the others refuse it as removed is proof enough.
+    /// Removes this member. The leader eventually stops replicating to it, so the removal may never
+    /// reach the local log. A peer rejecting this member as removed also counts as success.
     async fn leave(&self) -> Result<Vec<Member>, Error> {
         let id = self.identity.member;
         let mut others = self.list(false).await?;
@@ -115,7 +115,7 @@ impl Membership {
             true = refused => return Ok(others),
             removed = self.propose_removal(id) => removed,
         };
-        // The refusal also stops this member, and the proposal may fail of that first.
+        // The peer's rejection also stops this member, which may fail the proposal first.
         removed
             .or_else(|error| if is_removed(&self.ended.borrow()) { Ok(others) } else { Err(error) })
     }
@@ -127,19 +127,19 @@ impl Membership {
         Ok(members)
     }
 
-    /// Refuses an id that no member has.
+    /// Checks that member `id` exists.
     ///
     /// # Errors
-    /// There is no such member, or no leader could be asked in time.
+    /// Fails if there is no such member or no leader responds in time.
     pub async fn require(&self, id: MemberId) -> Result<(), Error> {
         let members = self.members().await?;
         members.get(id).map(drop).ok_or_else(|| rejected(membership::Rejection::NotFound(id)))
     }
 
-    /// The list with the member's new peer URLs.
+    /// Updates a member's peer URLs and returns the new list.
     ///
     /// # Errors
-    /// The change was refused, or its outcome is unknown.
+    /// Fails if the change is rejected or its outcome is unknown.
     pub async fn update(&self, id: MemberId, peer_urls: Vec<String>) -> Result<Vec<Member>, Error> {
         refuse_taken(&self.members().await?, Some(id), &peer_urls)?;
         self.set_urls(id, peer_urls).await
@@ -150,18 +150,19 @@ impl Membership {
         self.change(Operation::MemberUpdate(update)).await.map(|(_, members)| members)
     }
 
-    /// Puts this member's new URLs into the list, if it still has those in `from`. Whether it
-    /// has the new ones now.
+    /// Changes this member's peer URLs to `to` if the list still has `from`. Returns whether the
+    /// list now has the new URLs.
     ///
-    /// Members that have swapped addresses would wait for each other forever. So a URL whose listed
-    /// owner was found elsewhere is written in its [`provisional`] spelling, which frees this
-    /// member's old one; a later call corrects the spelling.
+    /// Members that have swapped addresses would deadlock, each waiting for the other's URL. A URL
+    /// whose listed owner was discovered at another address is therefore written in its
+    /// [`provisional`] spelling, which frees this member's old URL. A later call corrects the
+    /// spelling.
     ///
     /// # Errors
-    /// The change was refused, or its outcome is unknown.
+    /// Fails if the change is rejected or its outcome is unknown.
     pub(crate) async fn relocate(&self, from: &[String], to: &[String]) -> Result<bool, Error> {
         let id = self.identity.member;
-        // This view has every change to the list that was acknowledged before.
+        // A linearizable read includes every acknowledged membership change.
         let members = self.members().await?;
         if members.get(id).is_none_or(|row| row.member.peer_ur_ls != from) {
             return Ok(false);
@@ -178,17 +179,17 @@ impl Membership {
         Ok(true)
     }
 
-    /// The list with the learner as a voter.
+    /// Promotes a learner to voter and returns the new list.
     ///
     /// # Errors
-    /// The learner is not in sync, the change was refused, or its outcome is unknown.
+    /// Fails if the learner is not in sync, the change is rejected, or its outcome is unknown.
     pub async fn promote(&self, id: MemberId) -> Result<Vec<Member>, Error> {
         let promoted = self.promote_if_ready(id).await;
         match &promoted {
             Ok(_) => {
                 METERS.raft.promotions.inc();
             }
-            // A refusal's text names a member, and does not belong in a metric's label.
+            // A rejection message contains a member id, so it is unsuitable as a metric label.
             Err(Error::Rejected(_)) => METERS.raft.promotion_failed("refused"),
             Err(error) => METERS.raft.promotion_failed(&error.to_string()),
         }
@@ -220,17 +221,17 @@ impl Membership {
         Ok(members)
     }
 
-    /// Waits until Raft has followed the list: a caller that is told that a member votes now, or no
-    /// longer does, may count on it, and stop another one.
+    /// Waits until the Raft configuration matches the list. After a promotion or removal returns,
+    /// the caller may rely on the new quorum and stop another member.
     async fn until_voter(&self, id: MemberId, votes: bool) -> Result<(), Error> {
         let settled = tokio::time::timeout(self.timeout(), self.raft.until_voter(id, votes)).await;
         settled.map_err(|_| Error::Timeout)?.ok_or(Error::Stopped)
     }
 
-    /// Hands leadership to another voter. Only the leader can.
+    /// Transfers leadership to another voter. Must be called on the leader.
     ///
     /// # Errors
-    /// This member does not lead, `to` can't, or `to` did not take over in time.
+    /// Fails if this member is not the leader, `to` is not eligible, or the transfer times out.
     pub async fn move_leader(&self, to: MemberId) -> Result<(), Error> {
         let leader = self.raft.leadership().borrow().leader.ok_or(Error::NoLeader)?;
         if leader != self.identity.member {
@@ -249,7 +250,7 @@ impl Membership {
         self.raft.with_elections(self.timeout)
     }
 
-    /// The list as a quorum has it.
+    /// Returns the membership list by a linearizable read.
     async fn members(&self) -> Result<Members, Error> {
         Ok(self.reader.view(Freshness::Linearizable).await?.members()?)
     }
@@ -261,8 +262,8 @@ impl Membership {
         }
     }
 
-    /// Refuses to add to a cluster that would be without a quorum if the new member did not come,
-    /// as etcd does. A single member can always grow its cluster.
+    /// Rejects an addition that would lose quorum if the new member never started, as etcd does. A
+    /// single-member cluster can always grow.
     fn may_add(&self, members: &Members, learner: bool) -> Result<(), Error> {
         if !self.settings.strict_reconfig_check {
             return Ok(());
@@ -275,27 +276,27 @@ impl Membership {
         if voters == 1 || healthy > with_another / 2 { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
-    /// Refuses to remove a voter that the others need for a quorum, as etcd does.
+    /// Rejects the removal of a voter that is needed for quorum, as etcd does.
     async fn may_remove(&self, id: MemberId) -> Result<(), Error> {
         if !self.settings.strict_reconfig_check {
             return Ok(());
         }
         let members = self.members().await?;
         if members.get(id).is_none_or(|row| row.member.is_learner) {
-            return Ok(()); // of an unknown one, applying says so
+            return Ok(()); // an unknown id is rejected at apply time
         }
         if !members.is_ready_to_remove(id) {
             return Err(rejected(membership::Rejection::NotEnoughStarted));
         }
         if !self.is_connected_for(id, Duration::ZERO) {
-            return Ok(()); // it is no part of the quorum that works
+            return Ok(()); // not part of the active quorum
         }
         let (healthy, voters) = self.healthy_voters(&members);
         let quorum_of_the_others = (voters - 1) / 2 + 1;
         if healthy > quorum_of_the_others { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
-    /// How many voters have been connected to this member for a while, and how many there are.
+    /// Returns the number of voters connected for at least [`HEALTHY_AFTER`], and the total.
     fn healthy_voters(&self, members: &Members) -> (usize, usize) {
         let voters = members.rows.iter().filter(|row| !row.member.is_learner);
         let ids: Vec<MemberId> = voters.map(|row| MemberId(row.member.id)).collect();
@@ -308,8 +309,8 @@ impl Membership {
     }
 }
 
-/// Refuses URLs at which another member is, however they are spelled. Applying a change only
-/// compares letters: that must stay the same in every release.
+/// Rejects URLs that another member uses, in any spelling. The check at apply time compares plain
+/// strings, and must stay the same in every release.
 fn refuse_taken(members: &Members, of: Option<MemberId>, urls: &[String]) -> Result<(), Error> {
     if let Some(id) = of.filter(|id| members.get(*id).is_none()) {
         return Err(rejected(membership::Rejection::NotFound(id)));
@@ -320,7 +321,7 @@ fn refuse_taken(members: &Members, of: Option<MemberId>, urls: &[String]) -> Res
     }
 }
 
-/// The member other than `except` that the list has at this URL, in any spelling.
+/// Returns the member other than `except` that is listed at `url`, in any spelling.
 fn owner(members: &Members, except: Option<MemberId>, url: &str) -> Option<MemberId> {
     let wanted: PeerUrl = url.parse().ok()?;
     let is_wanted = |url: &String| url.parse().is_ok_and(|url: PeerUrl| url == wanted);
@@ -328,8 +329,8 @@ fn owner(members: &Members, except: Option<MemberId>, url: &str) -> Option<Membe
     there.map(|row| MemberId(row.member.id)).find(|id| Some(*id) != except)
 }
 
-/// The same URL with its scheme in capitals. Every release lets it into the list next to the usual
-/// spelling, so a swap needs no new command, which would end the way back to an older release.
+/// Returns `url` with an upper-case scheme. Every release accepts it alongside the usual spelling,
+/// so an address swap needs no new command, which would prevent a rollback to an older release.
 pub(crate) fn provisional(url: &str) -> String {
     let (scheme, rest) = url.split_at(url.find(':').unwrap_or(0));
     scheme.to_ascii_uppercase() + rest

@@ -1,4 +1,4 @@
-//! What a member is told when it starts.
+//! Startup options of a member.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -18,47 +18,48 @@ use base::{
     types::Identity,
 };
 
-/// All that a member needs to know to start.
+/// The configuration and dependencies needed to start a member.
 pub struct Options {
     pub identity: Identity,
-    /// Made with the data directory.
+    /// Random number generated when the data directory was created.
     pub incarnation: u64,
-    /// Differs from that of every other start of this member.
+    /// Process epoch: unique to each start of this member.
     pub epoch: u64,
     pub name: String,
     pub client_urls: Vec<String>,
     /// The member's region, zone and role.
     pub labels: Labels,
-    /// The founding members, this one included; empty when the member joins a cluster that exists.
+    /// The initial members, including this one. Empty when joining an existing cluster.
     pub founders: Vec<Member>,
     pub settings: Settings,
     pub timing: TimingRules,
-    /// From the arrival of a request to giving up: etcd's 5 s. Two election timeouts are added.
+    /// Base request timeout, measured from arrival (5 s, as in etcd). Two election timeouts are
+    /// added to it.
     pub request_timeout: Duration,
-    /// Where the data is, and the log: the free space of their disks is watched.
+    /// The data and log directories, whose disks are monitored for free space.
     pub places: Vec<PathBuf>,
     pub corruption: CorruptionRules,
     pub credentials: auth::Options,
     pub care: admin::Options,
-    /// Where the log keeps its files, and how it accesses them.
+    /// Location and I/O options of the Raft log.
     pub log: log::Options,
     pub files: Arc<dyn log::Files>,
     /// `None` keeps the state in memory, for tests.
     pub state_dir: Option<PathBuf>,
     pub workers: Workers,
-    /// How other members are reached.
+    /// The network used to reach peers.
     pub network: Arc<dyn Network>,
     pub peer_tls: Option<Tls>,
-    /// Where other members reach this one.
+    /// URLs to listen on for peer traffic.
     pub peer_listen: Vec<PeerUrl>,
-    /// The version of etcd that this program stands in for, with its patch number.
+    /// The etcd version that this binary reports, including the patch number.
     pub version: String,
-    /// What this program knows, and what its directory may hold.
+    /// The formats that this binary supports and that its data directory may contain.
     pub formats: Formats,
-    /// What flags say of where members are.
+    /// Member addresses as given by the flags.
     pub advertised: Advertised,
-    /// Makes this member the only one of its cluster, if it has data.
+    /// Turns this member into a single-member cluster, if it has data.
     pub force_new_cluster: Option<ForceNewCluster>,
-    /// Seed of everything random that is not secret.
+    /// Seed for all non-cryptographic randomness.
     pub seed: u64,
 }

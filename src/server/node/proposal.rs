@@ -1,5 +1,5 @@
-//! Proposing commands. The last place where randomness and clocks exist: whatever members could
-//! decide differently is decided here.
+//! Proposes commands to Raft. This is the last stage with access to clocks and randomness, so every
+//! non-deterministic input of a command is fixed here.
 
 pub(crate) mod epoch_fence;
 pub(crate) mod forward;
@@ -39,18 +39,18 @@ use forward::{Proposal, dispatch};
 use operation::Operation;
 use pending::{Doubt, Fate, Replies};
 
-/// Proposals that wait for their batch. Small: admission is bounded by bytes, this only smooths.
+/// Maximum number of proposals waiting to be batched. The queue only absorbs bursts; backpressure
+/// comes from [`BYTES_IN_FLIGHT_MAX`].
 const QUEUE_MAX: usize = 1024;
 
-/// Bytes of commands under way at one member, from admission to reply. Bounds what a stalled
-/// cluster makes a member hold in memory.
+/// Maximum command bytes in flight per member, from admission to reply. Bounds memory use while the
+/// cluster is stalled.
 const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
-/// How long to wait before asking the same leader again. Nothing announces that it has its quorum
-/// back.
+/// Delay before retrying on the same leader. No event signals that it has regained its quorum.
 const LEADER_RETRY: Duration = Duration::from_millis(20);
 
-/// Proposes operations and waits for their replies. Clones share the queue.
+/// Proposes operations and waits for their replies. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer(Arc<Shared>);
 
@@ -63,13 +63,13 @@ struct Shared {
     settings: Settings,
     timeout: Duration,
     ids: Mutex<StdRng>,
-    /// Also says which commands all members know.
+    /// Provides the active format, which determines the commands that all members support.
     members: watch::Receiver<Arc<Members>>,
 }
 
 impl Proposer {
-    /// The handle, and the task that serves it until every handle is gone. `timeout` is
-    /// that of requests; `seed` is where the ids of leases come from.
+    /// Returns the handle and the forwarding task, which runs until all handles are dropped.
+    /// `timeout` is the request timeout; `seed` seeds the generation of lease ids.
     pub(crate) fn new(
         raft: crate::raft::Raft,
         leader: Leader,
@@ -86,11 +86,11 @@ impl Proposer {
         (Proposer(Arc::new(shared)), task)
     }
 
-    /// Returns once this member has applied the command, so that the caller reads its own write
-    /// here.
+    /// Proposes `operation` and waits until it is applied locally, so that the caller can read its
+    /// own write from this member.
     ///
     /// # Errors
-    /// [`Error::Rejected`] says that nothing changed; after a timeout error the outcome is unknown.
+    /// After [`Error::Rejected`], nothing has changed. After a timeout, the outcome is unknown.
     pub async fn propose<O: Operation>(
         &self,
         caller: &Caller,
@@ -112,8 +112,8 @@ impl Proposer {
         O::reply(reply, applied.revision).ok_or(Error::Stopped)
     }
 
-    /// Proposes a command of this member's own, or one whose caller it has judged itself. The
-    /// reply, and the revision after it.
+    /// Proposes an internal command, or one whose caller this member has already authorized.
+    /// Returns the reply and the resulting revision.
     pub(crate) async fn command(
         &self,
         operation: command::Operation,
@@ -123,7 +123,7 @@ impl Proposer {
         Ok((applied.reply.map_err(Error::Rejected)?, applied.revision))
     }
 
-    /// Proposals that have no answer yet.
+    /// Returns the number of pending proposals.
     pub fn pending(&self) -> usize {
         self.0.replies.len()
     }
@@ -143,12 +143,12 @@ impl Proposer {
         self.decide(&mut command)?;
         let id = self.0.replies.stamp(&mut command);
         let encoded = Bytes::from(command.encode_to_vec());
-        // What a source has taken is not for this member to limit.
+        // Writes that a source cluster has accepted are exempt from the size limit.
         let is_limited = !matches!(command.operation, Some(command::Operation::Mirror(_)));
         if is_limited && encoded.len() > self.0.settings.max_request_bytes + COMMAND_OVERHEAD_MAX {
             return Err(Error::RequestTooLarge);
         }
-        // A command larger than all that is allowed must wait until nothing else is under way.
+        // A command above the in-flight limit takes all permits, and so runs alone.
         let cost = encoded.len().min(BYTES_IN_FLIGHT_MAX);
         let cost = u32::try_from(cost).map_err(|_| Error::RequestTooLarge)?;
         let admitted = timeout_at(deadline, self.0.bytes.acquire_many(cost)).await;
@@ -157,11 +157,11 @@ impl Proposer {
         self.until_settled(id, encoded, deadline).await
     }
 
-    /// Fills in what members could decide differently.
+    /// Fills in the non-deterministic fields: format, minimum lease TTL and lease id.
     fn decide(&self, command: &mut Command) -> Result<(), Error> {
         let format = command.operation.as_ref().map_or(Format::FIRST, |it| about(it).format);
         if format > Format::FIRST {
-            // The one that puts a format in force comes before all others.
+            // `FormatSet` activates its format, so it cannot require that format to be active.
             let is_first = matches!(command.operation, Some(command::Operation::FormatSet(_)));
             if !is_first && format > self.0.members.borrow().format {
                 return Err(Error::UnknownToSome);
@@ -171,15 +171,15 @@ impl Proposer {
         if let Some(command::Operation::LeaseGrant(grant)) = &mut command.operation {
             grant.ttl = grant.ttl.max(lease_ttl_min_secs(self.0.raft.timing()));
             if grant.id == 0 {
-                let mut ids = self.0.ids.lock().expect("no code panics while it holds this lock");
+                let mut ids = self.0.ids.lock().expect("lock poisoned");
                 grant.id = ids.random_range(1..=i64::MAX);
             }
         }
         Ok(())
     }
 
-    /// Proposes until the command is in some leader's log, and waits for what comes of it. It is
-    /// proposed again only once it is certain that it is in no log and can't get into one.
+    /// Proposes `command` and waits for its outcome. Retries only when the previous attempt is
+    /// certain never to be applied.
     async fn until_settled(
         &self,
         id: u64,
@@ -210,7 +210,7 @@ impl Proposer {
         }
     }
 
-    /// Waits until there is a leader, preferably another one than `tried`.
+    /// Waits until there is a leader, preferably one other than `tried`.
     async fn leader_other_than(
         &self,
         tried: Option<MemberId>,
@@ -232,11 +232,12 @@ impl Proposer {
     }
 }
 
-/// Shorter leases would end in every election: one and a half election timeouts, as in etcd.
+/// Returns the minimum lease TTL: 1.5 election timeouts, as in etcd. A shorter lease would expire
+/// during every election.
 fn lease_ttl_min_secs(timing: Timing) -> i64 {
     let millis = (timing.election * 3 / 2).as_millis();
     i64::try_from(millis.div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
-/// Encoding of a command beyond the client's own message.
+/// Maximum bytes that a command adds to the client's request.
 const COMMAND_OVERHEAD_MAX: usize = 1024;

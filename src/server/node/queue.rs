@@ -1,4 +1,4 @@
-//! Queueing a request with a deadline.
+//! Sending to a bounded queue with a deadline.
 
 use tokio::{
     sync::mpsc,
@@ -7,10 +7,10 @@ use tokio::{
 
 use crate::node::Error;
 
-/// Adds a request to a queue. Only a full queue costs a timer.
+/// Adds `request` to `queue`. Creates a timer only if the queue is full.
 ///
 /// # Errors
-/// The queue is still full at the deadline, or the member has stopped.
+/// Fails if the queue is still full at the deadline, or the member has stopped.
 pub(crate) async fn enqueue<T>(
     queue: &mpsc::Sender<T>,
     request: T,

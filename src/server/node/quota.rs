@@ -1,8 +1,7 @@
-//! Space: what the quota allows, what the disk has left, and how unneeded space is given back.
+//! Backend quota, disk space monitoring and space reclamation.
 //!
-//! Members differ in how much space they have, so each judges for itself, periodically and where
-//! requests come in, and raises its NOSPACE alarm through the log. What is applied obeys that alarm
-//! and nothing else.
+//! Members have different amounts of space, so each checks its own, periodically and at admission,
+//! and raises its NOSPACE alarm through the log. The state machine enforces only that alarm.
 
 pub mod cost;
 mod disk;
@@ -40,17 +39,17 @@ use base::{
     types::{Identity, Revision},
 };
 
-/// How long a size counts as current: etcd's grows in batches this far apart.
+/// Lifetime of a size sample. Matches the batch interval at which etcd's size grows.
 const SIZE_FRESH_FOR: Duration = Duration::from_millis(100);
 
-/// How often a member checks its space when no request makes it.
+/// Interval of the background space check.
 const TURN: Duration = Duration::from_millis(500);
 
-/// Share of the quota, one in twenty, that must be free before an alarm disarms itself: with less
-/// it would be raised again at once.
+/// An alarm is disarmed automatically only once 1/20 of the quota is free. With less, it would be
+/// raised again immediately.
 const MARGIN: u64 = 20;
 
-/// The space of a member. Clones share it.
+/// Enforces a member's backend quota and disk reserve. Cheap to clone.
 #[derive(Clone)]
 pub struct Space(Arc<Shared>);
 
@@ -61,31 +60,30 @@ struct Shared {
     reader: Reader,
     alarms: watch::Receiver<Arc<Alarms>>,
     settings: Settings,
-    /// Where the data is, and the log.
+    /// The data and log directories.
     places: Vec<PathBuf>,
     estimate: Mutex<Estimate>,
-    /// The disks at the last look.
+    /// Disk state as of the last check.
     disks: Mutex<Vec<Disk>>,
-    /// One permit, held while this member's alarm is on its way into the log. A call that is
-    /// cancelled meanwhile returns it.
+    /// A single permit, held while the alarm is being proposed. Cancellation releases it.
     raising: Semaphore,
-    /// One permit, held while the space of compacted revisions is reclaimed.
+    /// A single permit, held while the space of compacted revisions is reclaimed.
     reclaiming: Semaphore,
-    /// The compaction floor below which that was last done.
+    /// The compact revision up to which space was last reclaimed.
     reclaimed: Mutex<Option<Revision>>,
-    /// One permit: two defragmentations at once would need twice the free space.
+    /// A single permit: concurrent defragmentations would need twice the free space.
     rewriting: Semaphore,
     defragmentations: AtomicI64,
     defragmented: Mutex<Option<Told>>,
 }
 
-/// Told how long each defragmentation took.
+/// Called with the duration of each defragmentation.
 type Told = Box<dyn Fn(Duration) + Send + Sync>;
 
-/// The size of the store as it was, and what has been let in since.
+/// The last size sample, and the bytes admitted since.
 struct Estimate {
     on_disk: u64,
-    /// Bytes that were free beyond the reserve on the fullest disk.
+    /// Free bytes above the reserve on the fullest disk.
     usable: u64,
     at: Instant,
     admitted: u64,
@@ -122,11 +120,11 @@ impl Space {
         }))
     }
 
-    /// Admits a request that costs this many bytes ([`cost`]), or raises the alarm and refuses it.
-    /// As in etcd this comes before the request is looked at any further.
+    /// Admits a request of [`cost`] bytes, or raises the alarm and rejects it. As in etcd, this
+    /// precedes any further checks of the request.
     ///
     /// # Errors
-    /// There is no space: [`Rejection::NoSpace`], as applying the request would answer.
+    /// Fails with [`Rejection::NoSpace`], the same error that applying the request would return.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
         if cost == 0 || self.has_room(cost) {
             return Ok(());
@@ -138,11 +136,11 @@ impl Space {
         Err(Error::Rejected(Rejection::NoSpace))
     }
 
-    /// Refuses a request that takes space while a NOSPACE alarm is active. Applying it would refuse
-    /// it too, but first it would be written to the log of members whose disks may be full.
+    /// Rejects a request that needs space while a NOSPACE alarm is active. Apply would reject it
+    /// too, but only after it was logged on members whose disks may be full.
     ///
     /// # Errors
-    /// A NOSPACE alarm is active, by a linearizable read.
+    /// Fails if a linearizable read confirms that a NOSPACE alarm is active.
     pub async fn check_alarm(&self, cost: u64) -> Result<(), Error> {
         let refused = cost > 0 && {
             let alarms = self.0.alarms.borrow();
@@ -159,7 +157,7 @@ impl Space {
         }
     }
 
-    /// Looks after the space until Raft has ended.
+    /// Monitors the quota and disks until Raft stops.
     pub(crate) async fn watch(self, raft: Raft) {
         let mut before = self.0.storage.sizes();
         let mut room = self.check_disks(Room::Enough).await;
@@ -168,13 +166,13 @@ impl Space {
             room = self.check_disks(room).await;
             let now = self.0.storage.sizes();
             let is_full = self.quota().is_some_and(|quota| now.on_disk >= quota);
-            // A store that has not grown since the alarm was disarmed is left alone, as in etcd.
+            // As in etcd, do not raise a disarmed alarm again unless the store has grown.
             let lacks_room = room == Room::Low || is_full && now.on_disk > before.on_disk;
             before = now;
             self.disarm_removed(&raft).await;
             if !self.is_alarmed() {
                 if lacks_room {
-                    // It raises the alarm unless room can be made.
+                    // Raises the alarm unless space can be reclaimed.
                     let _ = self.admit(1).await;
                 }
             } else if self.0.settings.auto_disarm_nospace {
@@ -183,12 +181,12 @@ impl Space {
         }
     }
 
-    /// Whether a disk is within twice its reserve of being full.
+    /// Returns whether any disk is within twice its reserve of being full.
     pub(crate) fn is_disk_nearly_full(&self) -> bool {
         self.disks().iter().any(Disk::is_nearly_full_now)
     }
 
-    /// Returns the room on the fullest disk, and logs how it differs from `before`.
+    /// Returns the space level of the fullest disk, logging any change from `before`.
     async fn check_disks(&self, before: Room) -> Room {
         let (mut disks, storage) = (self.disks().clone(), self.0.storage.clone());
         let (disks, room) = off_thread(move || {
@@ -198,9 +196,10 @@ impl Space {
             }
             let fullest = disks.iter().min_by_key(|disk| disk.room());
             let room = fullest.map_or(Room::Enough, |disk| log_room(disk, before));
-            // Rewriting files takes space first. Each time, since a snapshot replaces the store.
+            // RocksDB compaction needs temporary space. Set this on every check, because installing
+            // a snapshot replaces the store.
             if let Err(error) = storage.let_compact(room != Room::Low) {
-                warn!(%error, "could not switch compactions of files");
+                warn!(%error, "failed to toggle RocksDB compactions");
             }
             (disks, room)
         })
@@ -223,21 +222,21 @@ impl Space {
             "message exceeded backend quota; raising alarm"
         );
         if let Err(error) = self.propose(AlarmAction::Activate, self.alarm()).await {
-            warn!(%error, "could not raise the alarm; the next request that needs space tries again");
+            warn!(%error, "failed to raise NOSPACE alarm; will retry on next write");
         }
     }
 
-    /// Deactivates this member's alarm if there is space, and makes space if there could be.
+    /// Deactivates this member's alarm if there is enough space; otherwise tries to reclaim some.
     async fn disarm(&self, room: Room) {
         let quota = self.quota().unwrap_or(u64::MAX);
         if room != Room::Enough || self.0.storage.sizes().on_disk >= quota - quota / MARGIN {
-            // The next turn sees the result.
+            // The next check sees the result.
             self.reclaim_compacted().await;
             return;
         }
         match self.propose(AlarmAction::Deactivate, self.alarm()).await {
-            Ok(()) => info!("there is space again; deactivated this member's NOSPACE alarm"),
-            Err(error) => warn!(%error, "could not deactivate this member's NOSPACE alarm"),
+            Ok(()) => info!("space is available; deactivated this member's NOSPACE alarm"),
+            Err(error) => warn!(%error, "failed to deactivate this member's NOSPACE alarm"),
         }
     }
 
@@ -256,7 +255,7 @@ impl Space {
         self.0.alarms.borrow().contains(self.alarm())
     }
 
-    /// Sizes are sampled; requests admitted since the last sample count by their cost.
+    /// Reserves `cost` bytes if they fit on top of the last sample and the costs admitted since.
     fn has_room(&self, cost: u64) -> bool {
         let quota = self.quota().unwrap_or(u64::MAX);
         let mut estimate = self.estimate();
@@ -272,12 +271,12 @@ impl Space {
         fits
     }
 
-    /// Bytes that are free beyond the reserve on the fullest disk; `None` if no disk is watched.
+    /// Returns the free bytes above the reserve on the fullest disk, if any disk is monitored.
     fn usable_bytes(&self) -> Option<u64> {
         self.disks().iter().filter_map(Disk::usable_now).min()
     }
 
-    /// Bytes that the store may take; `None` for no limit.
+    /// Returns the quota in bytes, or `None` if it is disabled.
     fn quota(&self) -> Option<u64> {
         u64::try_from(self.0.settings.quota_backend_bytes).ok()
     }
@@ -291,30 +290,31 @@ impl Space {
     }
 }
 
-/// Logs when a disk becomes nearly full, or has room again. Returns its room.
+/// Logs when `disk` becomes nearly full or recovers, and returns its space level.
 fn log_room(disk: &Disk, before: Room) -> Room {
     let (path, free_bytes) = (disk.dir().display(), disk.free());
     match (before == Room::Low, disk.room() == Room::Low) {
         (false, true) => {
             warn!(%path, free_bytes, reserve_bytes = disk.reserve(), "disk is nearly full");
         }
-        (true, false) => info!(free_bytes, "disk has room again"),
+        (true, false) => info!(free_bytes, "disk is no longer nearly full"),
         (false, false) | (true, true) => {}
     }
     disk.room()
 }
 
-const UNPOISONED: &str = "no code panics while it holds this lock";
+const UNPOISONED: &str = "lock poisoned";
 
 impl Estimate {
     fn fits(&self, cost: u64, quota: u64) -> bool {
         let added = self.admitted.saturating_add(cost);
-        // A value is written to the log and to the store.
+        // A value is written twice: to the log and to the store.
         self.on_disk.saturating_add(added) < quota && added.saturating_mul(2) <= self.usable
     }
 }
 
-/// etcd warns beyond this quota: its store suffers. Ours does not, but the operator may not know.
+/// etcd warns above this quota because its store degrades. Orrery's does not, but operators may not
+/// know that, so the warning is kept.
 const QUOTA_BYTES_SUGGESTED: i64 = 8 << 30;
 
 fn log_quota(bytes: i64) {

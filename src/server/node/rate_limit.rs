@@ -1,9 +1,9 @@
-//! Holding clients to the budgets of their tenants.
+//! Per-tenant rate limiting.
 //!
-//! Budgets are replicated, but what is spent is not: each member keeps a bucket for each tenant
-//! (`bucket.rs`), and the members tell each other what they use, from which each works out its part
-//! (`shares.rs`). A request waits before anything of it has happened, so all that the store
-//! promises holds as it does for a slow client.
+//! The rate limits are replicated, but usage is not. Each member keeps a token bucket per tenant
+//! (`bucket.rs`), exchanges usage with its peers, and derives its share of each budget from that
+//! (`shares.rs`). A throttled request waits before it has any effect, so the store's guarantees
+//! hold just as they do for a slow client.
 
 mod allowances;
 mod attribution;
@@ -51,7 +51,7 @@ use base::{
     types::{Format, MemberId},
 };
 
-/// Prices requests and lets them wait. Clones share everything.
+/// Computes the cost of requests and throttles them. Cheap to clone.
 #[derive(Clone)]
 pub struct Throughput(Arc<Shared>);
 
@@ -60,28 +60,29 @@ struct Shared {
     ledger: Ledger,
 }
 
-/// What this member's clients use. It holds nothing else, since the parts that need other members'
-/// answers hold the way to it.
+/// Per-tenant usage at this member. Separate from [`RateLimiter`] to avoid a cycle: the peer
+/// request handler needs the usage, and the limiter's dependencies hold that handler.
 #[derive(Clone, Default)]
 pub(crate) struct Ledger {
-    /// `None` while nothing is priced, which the flag tells without a lock.
+    /// `None` while rate limiting is disabled, which `enabled` reports without locking.
     tenants: Arc<RwLock<Option<Arc<Tenants>>>>,
     is_on: Arc<AtomicBool>,
 }
 
-/// A caller as it was known at one moment: a stream may outlast its token, and the budgets.
+/// A caller's identity, captured at admission. A stream may outlive its token and the current rate
+/// limit configuration.
 #[derive(Clone)]
 pub struct Payer {
     ledger: Ledger,
     user: String,
     certificate: Option<Arc<str>>,
-    /// A hash of its address.
+    /// Hash of the client address.
     connection: u64,
 }
 
 pub(crate) struct Parts {
     pub(crate) own: MemberId,
-    /// Of this member; empty if it has none.
+    /// This member's region, or empty.
     pub(crate) region: String,
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
@@ -113,14 +114,14 @@ impl Ledger {
 }
 
 impl Payer {
-    /// `None` while nothing is priced.
+    /// Resolves the caller's tenants. Returns `None` if rate limiting is disabled.
     fn payers(&self) -> Option<Payers> {
         Some(self.ledger.tenants()?.payers(&self.user, self.certificate.as_deref()))
     }
 }
 
 impl Throughput {
-    /// The handle, and the work behind it.
+    /// Returns the handle and its background task.
     pub(crate) fn new(
         parts: Parts,
         ledger: Ledger,
@@ -133,21 +134,22 @@ impl Throughput {
         (handle, work)
     }
 
-    /// Whether requests are priced at all. Costs one look.
+    /// Returns whether rate limiting is enabled. Costs one atomic load.
     pub fn is_on(&self) -> bool {
         self.0.ledger.is_on()
     }
 
-    /// The payer for an authenticated caller.
+    /// Returns the payer for an authenticated caller.
     pub(in crate::node) fn payer(&self, who: &Who, user: &str) -> Payer {
         let (user, certificate) = (user.to_owned(), who.certificate.clone());
         Payer { ledger: self.0.ledger.clone(), user, certificate, connection: hash(who.address) }
     }
 
-    /// Waits for as long as an authorised request must. `None` while nothing is priced.
+    /// Waits until the rate limits admit an authorized request. Returns `None` if they are
+    /// disabled.
     ///
     /// # Errors
-    /// Too many wait already. Nothing of the request has happened.
+    /// Fails if the wait queue is full. The request has had no effect.
     pub(in crate::node) async fn acquire<R: Priced>(
         &self,
         payer: &Payer,
@@ -173,18 +175,18 @@ impl Throughput {
         Charge::acquire(payers, demand).await.map(Some)
     }
 
-    /// Whether a key holds too much for a heartbeat. Finding that out afterwards would close the
-    /// lane to the real ones.
+    /// Returns whether the value of `key` is too large for a heartbeat. Charging for it afterwards
+    /// would exhaust the allowance and delay real heartbeats.
     async fn is_large(&self, key: &bytes::Bytes) -> Result<bool, Error> {
         let view = self.0.parts.reader.view(Freshness::Any).await?;
         let found = view.keys().range(&RangeRequest { key: key.clone(), ..Default::default() })?;
         Ok(found.kvs.iter().any(|kv| kv.value.len() > priority::SMALL_BYTES))
     }
 
-    /// The budgets, and what all members have used.
+    /// Returns the rate limits and the cluster-wide usage.
     ///
     /// # Errors
-    /// This member does not become so fresh.
+    /// Fails if this member cannot satisfy `freshness`.
     pub async fn show(&self, freshness: Freshness) -> Result<ThroughputResponse, Error> {
         let Shared { parts, ledger } = &*self.0;
         let view = parts.reader.view(freshness).await?;
@@ -195,13 +197,16 @@ impl Throughput {
         Ok(ThroughputResponse { header: None, in_force: Some(in_force), tenants, silent, stored })
     }
 
+    /// Replaces the rate limits and prefix quotas.
+    ///
     /// # Errors
-    /// They make no sense, have changed since that version, or a member does not know budgets.
+    /// Fails if they are invalid, were changed since `set`'s version, or a member lacks support.
     pub async fn set(&self, mut set: BudgetsSet) -> Result<(), Error> {
         let checked = set.budgets.as_ref().map_or(Ok(()), |budgets| budgets.check());
         checked.map_err(|invalid| Error::Refused(invalid.to_string()))?;
         let own = self.clone();
-        // Raising the format rules out a downgrade, so it is not done without the budgets.
+        // A format upgrade prevents downgrades, so cancellation must not leave it as the only
+        // effect.
         super::uncancelled(async move {
             let Parts { formats, proposer, .. } = &own.0.parts;
             set.counted = None;
@@ -209,7 +214,7 @@ impl Throughput {
                 set.counted = Some(own.count(set.limits().to_vec()).await?);
             }
             formats.require(Format::BUDGETS).await.map_err(|_| {
-                let why = "all members must be running, and of a release that has budgets";
+                let why = "all members must be running a release that supports rate limits";
                 Error::Refused(why.into())
             })?;
             proposer.command(Operation::BudgetsSet(Box::new(set))).await.map(drop)
@@ -218,7 +223,7 @@ impl Throughput {
     }
 }
 
-/// In a release build always the request's own.
+/// Returns the request's priority. A failpoint can override it in test builds.
 fn lane(request: &impl Priced) -> Lane {
     fail::fail_point!("one-lane", !matches!(request.lane(), Lane::Lease | Lane::Stream), |_| {
         Lane::Ordinary

@@ -1,6 +1,36 @@
-//! Reading, as fresh as asked. Reads never pass through the Raft log: a linearizable one asks the
-//! leader for a read index and then waits until this member has applied that far. A bounded one
-//! does so only if this member does not know that it is fresh enough.
+//! The read path: waits until the local state is as fresh as requested, then opens a view.
+//!
+//! Reads never enter the Raft log. A linearizable read fetches a read index from the leader and
+//! waits until this member has applied it. A bounded read does so only if the local state is not
+//! already known to meet its bound.
+//!
+//! A read index costs the leader a quorum confirmation, so [`ReadIndexBatcher`] serves all queued
+//! reads with one request, called a round. A round starts immediately if none is in flight, and
+//! otherwise no sooner than 2 ms after the previous one. For example, on a follower that has
+//! applied index 40, with rounds that take 10 ms:
+//!
+//! ```text
+//!  0 ms  read A arrives        round 1 is sent for {A}
+//!  1 ms  reads B and C arrive  queued: round 1 has already started
+//!  2 ms                        round 2 is sent for {B, C}
+//! 10 ms  round 1 returns 40    40 is applied: A opens its view
+//! 12 ms  round 2 returns 41    B and C wait for the apply thread
+//! 13 ms  entry 41 is applied   B and C open their views
+//! ```
+//!
+//! B and C cannot use round 1: for all the follower knows, entry 41 was acknowledged after the
+//! leader chose index 40 but before they arrived.
+//!
+//! Invariants:
+//!
+//! 1. A linearizable read uses only a round that started after the read arrived, so the read index
+//!    covers every write acknowledged before the read.
+//! 2. Its view is opened only after that index is applied. The view may be newer, never older.
+//!    [`Reader::view_unless_stalled`] is the one exception.
+//! 3. Rounds may overlap and complete in any order; each read gets the result of its own round.
+//! 4. If a round fails, each of its reads retries in a later round, until its own deadline.
+//! 5. Every round is reported to the [`StalenessTracker`] with its start time, so bounded reads can
+//!    reuse the rounds of other reads.
 
 pub(crate) mod coalesce;
 pub(crate) mod consistency;
@@ -36,32 +66,31 @@ use base::{
 use consistency::Consistency;
 use staleness::{Beacon, Bound};
 
-/// How fresh an answer must be.
+/// The freshness that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Sees every write acknowledged before the request began. Costs a round to a quorum.
+    /// Sees every write acknowledged before the request began. Costs a quorum round trip.
     Linearizable,
-    /// Lags by no more than the bound. Costs a round when this member last heard from the leader
-    /// too long ago.
+    /// Lags by at most the bound. Costs a round trip only if the last read index is too old.
     Within(Bound),
-    /// Sees the revision. Waits until this member has applied it.
+    /// Sees at least this revision, waiting for it to be applied locally.
     AtLeast(Revision),
-    /// Whatever this member has applied.
+    /// Reads the local state without waiting.
     Any,
 }
 
-/// A view with what is known of its age.
+/// A view and an upper bound on its staleness.
 pub struct Fresh {
     pub view: View,
-    /// Everything acknowledged this long before the request arrived is seen; `None` when nothing is
-    /// known.
+    /// The view includes every write acknowledged at least this long before the request arrived.
+    /// `None` if unknown.
     pub staleness: Option<Duration>,
 }
 
-/// Reads that wait for the next round. Further ones wait for a place in the queue.
+/// Maximum number of reads queued for the next round. Further callers block.
 const QUEUE_MAX: usize = 4096;
 
-/// Opens views of the state. Clones share the rounds.
+/// Opens views of the state at a requested freshness. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
     raft: Raft,
@@ -75,7 +104,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// The handle, and the task that makes the rounds until every handle is gone.
+    /// Returns the handle and the batching task, which runs until all handles are dropped.
     pub(crate) fn new(
         raft: Raft,
         leader: Leader,
@@ -90,17 +119,19 @@ impl Reader {
         (reader, maker.run(inbox))
     }
 
+    /// Opens a view that satisfies `freshness`.
+    ///
     /// # Errors
-    /// No leader could be asked in time, or the store can't be read.
+    /// Fails if no leader responds in time or the store cannot be read.
     pub async fn view(&self, freshness: Freshness) -> Result<View, Error> {
         self.reach(freshness, None).await?;
         Ok(View::new(self.storage.snapshot())?)
     }
 
-    /// A linearizable view, unless applying stalls: then the newest view that there is.
+    /// Opens a linearizable view or, if apply has stalled, the latest view available.
     ///
     /// # Errors
-    /// No leader could be asked in time, or the store can't be read.
+    /// Fails if no leader responds in time or the store cannot be read.
     pub async fn view_unless_stalled(&self) -> Result<View, Error> {
         let deadline = Instant::now() + self.raft.with_elections(self.timeout);
         let index = self.read_index(deadline).await?;
@@ -108,11 +139,11 @@ impl Reader {
         Ok(View::new(self.storage.snapshot())?)
     }
 
-    /// As [`Reader::view`], with the view's age, and within `patience` if that is shorter than the
-    /// time that a request may take anyway.
+    /// Like [`Reader::view`], but also returns the staleness. Waits for at most `max_wait`, if that
+    /// is shorter than the request timeout.
     ///
     /// # Errors
-    /// This member did not become fresh enough in time, or the store can't be read.
+    /// Fails if this member does not catch up in time or the store cannot be read.
     pub async fn fresh_view(
         &self,
         freshness: Freshness,
@@ -120,15 +151,15 @@ impl Reader {
     ) -> Result<Fresh, Error> {
         let arrived = Instant::now();
         self.reach(freshness, patience).await?;
-        // Before the view is opened: what is applied in between only makes the view fresher.
+        // Measure before opening the view: entries applied in between only make it fresher.
         let staleness = self.beacon.staleness(self.raft.applied().index(), arrived);
         Ok(Fresh { view: View::new(self.storage.snapshot())?, staleness })
     }
 
-    /// Returns once this member is this fresh.
+    /// Waits until the local state satisfies `freshness`.
     ///
     /// # Errors
-    /// It did not become so in time.
+    /// Fails if this member does not catch up in time.
     pub async fn reach(
         &self,
         freshness: Freshness,
@@ -148,8 +179,7 @@ impl Reader {
         }
     }
 
-    /// Prepares for reads of this consistency for as long as the member runs, so that they need not
-    /// wait, if that is possible.
+    /// Starts a permanent background refresh if that lets reads at `consistency` avoid waiting.
     pub fn prepare_for(&self, consistency: Consistency) {
         match consistency {
             Consistency::Bounded(Bound { time: Some(time), .. }) => self.beacon.always_want(time),
@@ -161,7 +191,7 @@ impl Reader {
         }
     }
 
-    /// Returns when this member no longer holds versions that a compaction at `floor` drops.
+    /// Waits until the versions dropped by a compaction at `rev` are physically removed.
     pub async fn compacted(&self, floor: Revision) -> Result<(), Error> {
         let mut compacted = self.compactions.done();
         let reached = compacted.wait_for(|done| done.is_some_and(|done| done >= floor));
@@ -171,16 +201,16 @@ impl Reader {
         }
     }
 
-    /// HashKV, and the newest revision when it was asked for. For a revision at which this member
-    /// has compacted, the hash is the one that it found then, if it still remembers it.
+    /// Returns the HashKV result and the current revision. For a revision at which this member
+    /// compacted, returns the hash computed during that compaction if it is still cached.
     ///
     /// # Errors
-    /// The revision is compacted or in the future, or the store can't be read.
+    /// Fails if the revision is compacted or in the future, or the store cannot be read.
     pub async fn hash_kv(&self, revision: i64) -> Result<(HashKv, Revision), Error> {
         Ok(self.hashes.at(revision).await?)
     }
 
-    /// Returns once this member has applied everything that was acknowledged before the call.
+    /// Waits until every write acknowledged before the call is applied locally.
     async fn catch_up(&self, deadline: Instant) -> Result<(), Error> {
         let index = pin!(self.read_index(deadline)).instrument(traces::part("read_index")).await?;
         pin!(timeout_at(deadline, self.raft.applied().wait(index)))
@@ -190,8 +220,8 @@ impl Reader {
             .map_err(|_| Error::Stopped)
     }
 
-    /// Returns once this member is known to keep the bound: at once if it is, after a round of its
-    /// own, or because of one that was under way.
+    /// Waits until the local state is known to meet `bound`. Returns immediately if it already
+    /// does; otherwise races a new round against those in flight.
     async fn catch_up_within(&self, bound: Bound, timeout: Duration) -> Result<(), Error> {
         let arrived = Instant::now();
         if let Some(time) = bound.time {
@@ -211,7 +241,7 @@ impl Reader {
         })
     }
 
-    /// Relies on rounds that are made for others; makes none.
+    /// Waits until other rounds prove that `bound` is met. Starts no round itself.
     async fn until_proven(&self, bound: Bound, arrived: Instant) -> Result<(), Error> {
         let mut answered = self.beacon.answered();
         loop {
@@ -223,11 +253,11 @@ impl Reader {
         }
     }
 
-    /// Returns once this member has applied what made the revision.
+    /// Waits until `revision` is applied locally.
     async fn catch_up_to(&self, revision: Revision, deadline: Instant) -> Result<(), Error> {
         loop {
             let applied = self.raft.applied().index();
-            // What is applied is published before it counts as applied.
+            // The hub's revision is published before the applied index advances.
             let newest = self.hub.head();
             if newest >= revision {
                 return Ok(());
@@ -239,7 +269,7 @@ impl Reader {
         }
     }
 
-    /// Asking again is always safe: a read changes nothing.
+    /// Fetches a read index, retrying until `deadline`. Reads are always safe to retry.
     async fn read_index(&self, deadline: Instant) -> Result<u64, Error> {
         let mut again = Again::until(deadline, &self.raft);
         loop {
@@ -256,13 +286,13 @@ impl Reader {
     }
 }
 
-/// A read that waits for a round.
+/// A read queued for the next round.
 struct Waiting {
     answer: oneshot::Sender<Result<u64, AskError>>,
     trace: Option<TraceContext>,
 }
 
-/// Makes rounds of read index.
+/// Sends read index requests, one per batch of reads.
 struct Maker {
     raft: Raft,
     leader: Leader,
@@ -271,7 +301,7 @@ struct Maker {
 }
 
 impl Maker {
-    /// Returns when no reader is left.
+    /// Runs until every [`Reader`] is dropped.
     async fn run(self, inbox: mpsc::Receiver<Waiting>) {
         tokio::select! {
             () = self.serve(inbox) => {}
@@ -279,12 +309,12 @@ impl Maker {
         }
     }
 
-    /// Makes the beacon's rounds, for ever.
+    /// Runs the background rounds for bounded reads. Never returns.
     async fn shine(&self) {
         loop {
             self.beacon.until_due().await;
             METERS.reads.beacon_rounds.inc();
-            // If it fails, the next one may be luckier.
+            // The tracker schedules a retry on failure.
             let _ = self.round(Vec::new()).await;
         }
     }
@@ -293,7 +323,7 @@ impl Maker {
         coalesce::share(inbox, QUEUE_MAX, |waiting| self.answer(waiting)).await;
     }
 
-    /// Answers these reads with a round of their own.
+    /// Runs one round and sends its result to every read in `batch`.
     async fn answer(&self, waiting: Vec<Waiting>) {
         let traces = waiting.iter().filter_map(|waiting| waiting.trace);
         let traces = traces.map(|trace| Bytes::copy_from_slice(&trace.encode())).collect();
@@ -308,14 +338,15 @@ impl Maker {
             }
         }
         for waiter in waiting {
-            // A reader that has given up needs no index.
+            // The reader may have cancelled.
             let _ = waiter.answer.send(index);
         }
     }
 
     async fn round(&self, traces: Vec<Bytes>) -> Result<u64, AskError> {
         let sent = self.beacon.begin();
-        // The leader knows its own vote. A member that can't tell soon is asked by it, if need be.
+        // A follower attaches its vote; the leader knows its own. If the vote is not available
+        // within a heartbeat interval, the leader requests it if needed.
         let held = match self.leader.is_here() {
             true => None,
             false => timeout(self.raft.timing().heartbeat, self.raft.held()).await.ok().flatten(),

@@ -1,9 +1,9 @@
-//! What is left of a cluster that has lost a majority of its members, and going on with one of
-//! them.
+//! Forced recovery from quorum loss: inspects the surviving members and restarts one as a new
+//! cluster.
 //!
-//! The others may come back, with a history that goes on where the survivor's ends. So the cluster
-//! that goes on is another one, with an id of its own: clients can tell the two apart, and members
-//! of the old one are refused, and end when they are told so.
+//! The lost members may return with a history that extends past the survivor's. The recovered
+//! cluster therefore gets a new cluster id. Clients can tell the two apart, and members of the old
+//! cluster are rejected, which makes them exit.
 
 use std::{
     cmp::Reverse,
@@ -33,46 +33,46 @@ use base::{
     types::{LogId, MemberId},
 };
 
-/// How far the revision jumps beyond what the survivor has: further than clients of the lost
-/// majority can have seen. etcd's documentation advises the same, and counts a week of 1,500 writes
-/// a second.
+/// Amount added to the survivor's revision, to exceed any revision that clients of the lost
+/// majority can have seen. etcd's documentation recommends this value, for a week of 1,500 writes
+/// per second.
 const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
-/// How long another member may take to answer: several round trips around the earth.
+/// Timeout for a peer's response: several intercontinental round trips.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why this member does not become a cluster of its own.
+/// The reason a forced recovery was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRecovered {
-    #[error("member {0} leads: there is nothing to recover")]
+    #[error("member {0} is the leader: there is nothing to recover")]
     Led(String),
     #[error(
-        "a majority of the voters answers ({0}): there is nothing to recover; if there is no \
-         leader because the write region is lost, \
-         `orrery region failover --to REGION --force` elects one elsewhere"
+        "a majority of voters is reachable ({0}): there is nothing to recover; if there is no \
+         leader because the write region is lost, `orrery region failover --to REGION --force` \
+         elects one elsewhere"
     )]
     MajorityAnswers(String),
-    #[error("member {0} has more of the log: ask that one")]
+    #[error("member {0} has a more recent log: recover from that member")]
     Behind(String),
-    #[error("only witnesses are left, which hold no keys: there is nothing to go on with")]
+    #[error("cannot recover: only witnesses are left, which hold no keys")]
     NoKeys,
     #[error(
         "member {0} runs with --role=read, and the only member of a cluster must vote: start it \
          with --role=voter first"
     )]
     Reads(String),
-    #[error("revision {0} is too large to go on from")]
+    #[error("revision {0} is too large to bump")]
     RevisionTooLarge(i64),
 }
 
-/// What members know of each other when most of them are lost. Clones share everything.
+/// Recovers a cluster that has lost a majority of its members. Cheap to clone.
 #[derive(Clone)]
 pub struct Survivors {
     raft: Raft,
     storage: Storage,
     members: watch::Receiver<Arc<Members>>,
     role: Role,
-    /// Tells the process that this member ends, and why.
+    /// Signals the process to stop this member, with the reason.
     end: watch::Sender<Option<Ended>>,
 }
 
@@ -88,11 +88,11 @@ impl Survivors {
         Survivors { raft, storage, members, role, end }
     }
 
-    /// What this member has.
+    /// Returns the state of the local log.
     pub(crate) fn log(&self) -> Result<MemberLog, Error> {
         let last = self.raft.last_entry().unwrap_or(LogId { term: 0, node: 0, index: 0 });
-        // Read before the revision: what is applied meanwhile then counts twice instead of not at
-        // all.
+        // Read before the revision, so that an entry applied in between is counted twice rather
+        // than missed.
         let applied = self.raft.applied().index();
         let leaderless_ms = self.raft.leaderless_for().as_millis();
         Ok(MemberLog {
@@ -106,11 +106,12 @@ impl Survivors {
         })
     }
 
-    /// Reports what is left. If the loss is accepted, this member ends with [`Ended::Recovering`]
-    /// and is a cluster of its own when it starts again. The header is the caller's.
+    /// Reports the surviving members. With `accept_data_loss`, this member also exits with
+    /// [`Ended::Recovering`] and restarts as a single-member cluster. The caller fills in the
+    /// header.
     ///
     /// # Errors
-    /// See [`NotRecovered`]; or the store can't be read.
+    /// Fails with a [`RecoveryError`], or if the store cannot be read.
     pub async fn recover(
         &self,
         accept_data_loss: bool,
@@ -134,7 +135,7 @@ impl Survivors {
         if newest != own {
             return Err(NotRecovered::Behind(name(&members, newest)).into());
         }
-        // By its present flags: what the list says of it changes only with a leader.
+        // Use the role from the flags: the membership list cannot be updated without a leader.
         if self.role == Role::Read {
             return Err(NotRecovered::Reads(name(&members, own)).into());
         }
@@ -156,7 +157,7 @@ impl Survivors {
         })
     }
 
-    /// What each member that answers has, this one included.
+    /// Collects the log state of every reachable member, including this one.
     async fn logs(&self, members: &Members) -> Result<BTreeMap<MemberId, MemberLog>, Error> {
         let own = self.raft.id();
         let listed = members.rows.iter().map(|row| MemberId(row.member.id));
@@ -171,7 +172,7 @@ impl Survivors {
     async fn ask(&self, member: MemberId) -> Option<MemberLog> {
         match request::ask(self.raft.peers(), member, LogAsked {}, ANSWER_TIMEOUT).await {
             Ok(log) => Some(log),
-            // It runs a release that does not know the question.
+            // The peer runs a release that does not support this request.
             Err(PeerError::Failed(_)) => Some(MemberLog::default()),
             Err(_) => None,
         }
@@ -194,8 +195,8 @@ impl Survivors {
     }
 }
 
-/// The member that has all that any of them has of what was committed, by the rule by which Raft's
-/// voters judge a candidate. Of several, this member or the one with the lowest id.
+/// Returns the member with the most up-to-date log by Raft's election rule. It has every committed
+/// entry that any of them has. Ties go to this member, then to the lowest id.
 fn newest(logs: &BTreeMap<MemberId, MemberLog>, own: MemberId) -> Option<MemberId> {
     let rank = |(id, log): &(&MemberId, &MemberLog)| {
         let (term, node, index) = (log.last_term, log.last_leader, log.last_index);
@@ -204,14 +205,14 @@ fn newest(logs: &BTreeMap<MemberId, MemberLog>, own: MemberId) -> Option<MemberI
     logs.iter().max_by_key(rank).map(|(id, _)| *id)
 }
 
-/// The cluster that a member with this log is to become.
+/// Chooses the cluster id and revision of the recovered cluster.
 fn decide(log: &MemberLog) -> Result<Recovery, NotRecovered> {
-    // Each entry that is not applied yet makes one revision at most.
+    // Each unapplied entry creates at most one revision.
     let unapplied = i64::try_from(log.last_index.saturating_sub(log.applied)).unwrap_or(i64::MAX);
     let revision = log.revision.checked_add(unapplied);
     let revision = revision.and_then(|revision| revision.checked_add(REVISIONS_SKIPPED));
     let revision = revision.ok_or(NotRecovered::RevisionTooLarge(log.revision))?;
-    // Random: two survivors that don't see each other must not become the same cluster.
+    // The id is random so that two partitioned survivors cannot become the same cluster.
     Ok(Recovery { cluster_id: rand::random::<u64>().max(1), revision })
 }
 
@@ -229,7 +230,7 @@ fn left(members: &Members, member: &Member, logs: &BTreeMap<MemberId, MemberLog>
     }
 }
 
-/// As people know it.
+/// Formats a member's name and region for operators.
 fn name(members: &Members, id: MemberId) -> String {
     let name = members.get(id).map_or("", |row| &row.member.name);
     let name = if name.is_empty() { id.to_string() } else { name.to_owned() };
@@ -239,7 +240,7 @@ fn name(members: &Members, id: MemberId) -> String {
     }
 }
 
-/// Makes the member whose log and state these are the only one of its cluster, before it starts.
+/// Rewrites the log and state into those of a single-member cluster. Runs before startup.
 pub(crate) fn force(
     options: &Options,
     storage: &Storage,
@@ -278,7 +279,7 @@ mod tests {
     fn the_newest_log_is_the_one_that_could_win_an_election() {
         check(1, &[(1, (3, 1, 9))], 1);
         check(1, &[(1, (3, 1, 9)), (2, (3, 1, 10))], 2);
-        // Longer, and written by a leader that others have replaced.
+        // A longer log from a superseded leader loses.
         check(1, &[(1, (3, 1, 90)), (2, (4, 1, 10))], 2);
         check(1, &[(1, (3, 1, 90)), (2, (3, 2, 10))], 2);
         check(2, &[(1, (3, 1, 9)), (2, (3, 1, 9)), (3, (3, 1, 9))], 2);

@@ -1,7 +1,8 @@
-//! What people do with regions: looking at them, switching between them, taking one out of service.
+//! Region administration: status, failover, and taking regions offline or online.
 //!
-//! A change is worked out on the account as a quorum has it, leadership is brought to where it will
-//! belong, and then one command changes the account, unless it was changed meanwhile.
+//! A change is computed from a linearizable read of the region policy. Leadership then moves to
+//! where the new policy requires it, and a single command replaces the policy unless it was
+//! modified concurrently.
 
 use std::time::Duration;
 
@@ -33,16 +34,16 @@ use base::{
     types::MemberId,
 };
 
-/// How often a change is worked out anew while others keep changing the account.
+/// Maximum attempts at a change that conflicts with concurrent policy changes.
 const ATTEMPTS: usize = 5;
 
-/// How long the leader may take to say what it sees, for a request that only shows it.
+/// Timeout for fetching the leader's view of the members in [`Regions::show`].
 const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for the leader's answer on top of what it is asked to do.
+/// Time allowed for the leader's response, in addition to the operation's own timeout.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
-/// The account of regions and its changes. Clones share everything.
+/// Reads and changes the region policy. Cheap to clone.
 #[derive(Clone)]
 pub struct Regions {
     admission: Admission,
@@ -50,14 +51,14 @@ pub struct Regions {
     pub(crate) placement: Placement,
 }
 
-/// What is to be done before the account is changed.
+/// The leadership transfer that must precede a policy change.
 #[derive(Clone, PartialEq, Eq)]
 enum Move {
-    /// Nothing: leadership follows by itself.
+    /// No transfer: leader placement catches up automatically.
     Nothing,
-    /// The leader goes to the account's write region, if that changes.
+    /// Transfer to the policy's write region, if that changes.
     ToWriteRegion,
-    /// The leader leaves this region.
+    /// Transfer out of this region.
     OutOf(String),
 }
 
@@ -74,11 +75,11 @@ impl Regions {
         }
     }
 
-    /// What this member knows, and what the leader says if there is one. The header is the
-    /// caller's.
+    /// Returns the local region state, plus the leader's view if there is a leader. The caller
+    /// fills in the header.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// Fails if the store cannot be read.
     pub async fn show(&self) -> Result<RegionsShowResponse, Error> {
         let view = self.membership.reader.view(Freshness::Any).await?;
         let (account, members) = (view.account()?, view.members()?);
@@ -108,7 +109,7 @@ impl Regions {
         })
     }
 
-    /// The leader's timing or, if it has not answered, this member's own.
+    /// Returns the leader's timing, or the local timing if the leader did not respond.
     fn timing(&self, seen: Option<&MembersSeenReply>) -> RegionsTiming {
         let own = || wire_timing(self.membership.raft.timing());
         let timing = seen.and_then(|seen| seen.timing).unwrap_or_else(own);
@@ -119,10 +120,10 @@ impl Regions {
         }
     }
 
-    /// The account with other priorities; by then the leader is in the write region.
+    /// Sets the failover priorities. Returns the new policy once the leader is in the write region.
     ///
     /// # Errors
-    /// See [`Rejection`]; the caller is not root; or the leader did not do it in time.
+    /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn set_priorities(
         &self,
         who: &Who,
@@ -133,10 +134,10 @@ impl Regions {
         self.change((who, request.force.as_ref()), Move::ToWriteRegion, change).await
     }
 
-    /// The account with this region as the write region; by then the leader is there.
+    /// Changes the write region. Returns the new policy once the leader is in that region.
     ///
     /// # Errors
-    /// See [`Rejection`]; the caller is not root; or the leader did not do it in time.
+    /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn failover(
         &self,
         who: &Who,
@@ -147,10 +148,10 @@ impl Regions {
         self.change((who, request.force.as_ref()), Move::ToWriteRegion, change).await
     }
 
-    /// The account with this region offline; by then no member there leads.
+    /// Takes a region offline. Returns the new policy once the leader is outside that region.
     ///
     /// # Errors
-    /// See [`Rejection`]; the caller is not root; or the leader did not do it in time.
+    /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn offline(
         &self,
         who: &Who,
@@ -161,10 +162,10 @@ impl Regions {
         self.change((who, request.force.as_ref()), Move::OutOf(name.clone()), change).await
     }
 
-    /// The account with this region behind all others that are online.
+    /// Brings a region online, ranked last among the online regions. Returns the new policy.
     ///
     /// # Errors
-    /// See [`Rejection`]; the caller is not root; or the leader did not do it in time.
+    /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn online(
         &self,
         who: &Who,
@@ -175,10 +176,10 @@ impl Regions {
         self.change((who, request.force.as_ref()), Move::Nothing, change).await
     }
 
-    /// The first account, or the changed one. The leader follows by itself.
+    /// Creates or updates the policy and returns it. Leadership moves asynchronously.
     ///
     /// # Errors
-    /// See [`Rejection`]; the caller is not root; or the leader did not do it in time.
+    /// Fails with a [`Rejection`], if the caller is not root, or on timeout.
     pub async fn configure(
         &self,
         who: &Who,
@@ -205,8 +206,8 @@ impl Regions {
         self.change((who, None), Move::Nothing, change).await
     }
 
-    /// Works a change out and makes it. With `force` and without a leader, a member of the region
-    /// that is to be the write region stands for election first.
+    /// Computes and commits a policy change. With `force` and no leader, a member of the new write
+    /// region campaigns first.
     async fn change(
         &self,
         (who, force): (&Who, Option<&Force>),
@@ -220,7 +221,7 @@ impl Regions {
                 let after = change(known.as_ref()).map_err(rejected)?;
                 self.force_leader(after.write_region()).await?;
             }
-            // This member may have judged by old rules, and can know better once there is a leader.
+            // The first check may have used stale auth state. Repeat it now that there is a leader.
             self.account(Freshness::Linearizable).await?;
             self.require_root(who, force).await?;
         }
@@ -231,7 +232,7 @@ impl Regions {
                 return Ok(before.to_wire());
             }
             let (own, moves, changed) = (self.clone(), moves.clone(), after.to_wire());
-            // The leader is not moved without the change of the account.
+            // Cancellation must not separate the leadership transfer from the policy change.
             let set = uncancelled(async move {
                 if let Some(before) = &before {
                     own.make_way(before, &after, moves).await?;
@@ -282,7 +283,7 @@ impl Regions {
         }
     }
 
-    /// Has the leader hand over to a member of this region, unless it is there itself.
+    /// Requests a leadership transfer to `region`, unless the leader is already there.
     async fn lead_from(&self, region: &str) -> Result<(), Error> {
         let ask = RegionLead { region: region.to_owned() };
         let limit = self.membership.timeout() + ANSWER_TIME;
@@ -294,9 +295,10 @@ impl Regions {
         }
     }
 
-    /// Has members stand for election one after the other, those of this region first, until one
-    /// leads. As safe as every election: a member wins only with the votes of a quorum, none of
-    /// which has more of the log. So the winner may be in another region, and then hands over.
+    /// Triggers a campaign on each member in turn, starting with those in `region`, until there is
+    /// a leader. This is as safe as any election: a candidate needs the votes of a quorum whose
+    /// logs are no newer than its own. The winner may thus be in another region, and then transfers
+    /// leadership.
     async fn force_leader(&self, region: &str) -> Result<(), Error> {
         let Membership { raft, leader, reader, .. } = &self.membership;
         let members = reader.view(Freshness::Any).await?.members()?;

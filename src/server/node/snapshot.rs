@@ -1,4 +1,4 @@
-//! Saving the state as an etcd database file, for a client that asks for it.
+//! Exports the state as an etcd database file, for the Snapshot RPC.
 
 use std::{
     fs::File,
@@ -20,28 +20,28 @@ use crate::{
 };
 use base::{telemetry::METERS, types::Version};
 
-/// Files that exist at a time, each as large as the state: a request for one more waits.
+/// Maximum number of concurrent export files, each as large as the state. Further requests wait.
 const SAVED_MAX: usize = 4;
 
-/// Bytes that are written between two checks of the disk's free space.
+/// Bytes written between free space checks.
 const ROOM_CHECK_BYTES: u64 = 16 << 20;
 
-/// Bytes that are written, or read, at once.
+/// Size of the read and write buffers.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Bytes of a chunk, as in etcd.
+/// Chunk size, as in etcd.
 const CHUNK_BYTES: u64 = 32 << 10;
 
-/// Saves the state. Clones share the bound on files at a time.
+/// Writes snapshot files. Cheap to clone; the concurrency limit is shared.
 #[derive(Clone)]
 pub struct Saver {
     storage: Storage,
-    /// Where the files are until they are sent; `None` when the state is in memory.
+    /// Directory for the temporary files. `None` if the store is in memory.
     dir: Option<PathBuf>,
     slots: Arc<Semaphore>,
 }
 
-/// A complete file without a name: it is gone when this is dropped.
+/// A complete snapshot in an unlinked file, which is deleted on drop.
 pub struct Saved {
     file: BufReader<File>,
     size: u64,
@@ -52,11 +52,11 @@ pub struct Saved {
     _slot: OwnedSemaphorePermit,
 }
 
-/// A part of the file, or, last of all, its SHA-256.
+/// A chunk of the file. The final chunk holds the file's SHA-256.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
     pub bytes: Vec<u8>,
-    /// Bytes of the file that are still to come.
+    /// Bytes of the file that follow this chunk.
     pub remaining: u64,
 }
 
@@ -65,8 +65,8 @@ impl Saver {
         Saver { storage, dir, slots: Arc::new(Semaphore::new(SAVED_MAX)) }
     }
 
-    /// Writes a file with everything that this member has applied, at one moment. Takes seconds for
-    /// each GiB; only the caller waits for it.
+    /// Writes a consistent snapshot of the applied state. Takes seconds per GiB, and blocks only
+    /// the caller.
     pub async fn save(&self) -> Result<Saved, Error> {
         let slot = self.slots.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
         let (begun, storage, dir) = (Instant::now(), self.storage.clone(), self.dir.clone());
@@ -79,7 +79,7 @@ impl Saver {
             let (out, size) = etcd_format::save(&snapshot, out)?;
             let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?.file;
             file.seek(SeekFrom::Start(0))?;
-            // The slot is taken until the file is gone, also if the caller was cancelled.
+            // Hold the slot for as long as the file exists, even if the caller is cancelled.
             Ok((file, size, version, slot))
         });
         let (file, size, storage_version, slot) = written.await.map_err(unsaved)?;
@@ -88,7 +88,8 @@ impl Saver {
         Ok(Saved { file, size, sent: 0, digest, storage_version, begun, _slot: slot })
     }
 
-    /// The same with a name, for any etcd and nobody but this user. Replaces what has that name.
+    /// Writes a snapshot that any etcd version can read to `path`, with mode 0600. Overwrites an
+    /// existing file.
     pub(crate) async fn save_as(&self, path: PathBuf) -> Result<(), Error> {
         let snapshot = self.storage.snapshot();
         let written = off_thread(move || {
@@ -111,18 +112,18 @@ fn unsaved(error: etcd_format::Error) -> Error {
 }
 
 impl Saved {
-    /// The oldest etcd that can read the file; `None` before the cluster has decided on one.
+    /// Returns the oldest etcd version that can read the file, if the cluster has decided it.
     pub fn storage_version(&self) -> Option<Version> {
         self.storage_version
     }
 
-    /// Bytes of the file.
+    /// Returns the file size in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// The next part; `None` after the digest. Reads a file, so it does not belong on a thread of
-    /// the runtime.
+    /// Returns the next chunk, or `None` after the digest. Blocks on I/O, so it must not run on a
+    /// runtime thread.
     pub fn next_chunk(&mut self) -> Result<Option<Chunk>, Error> {
         let Some(digest) = &mut self.digest else { return Ok(None) };
         let length = CHUNK_BYTES.min(self.size - self.sent);
@@ -144,7 +145,7 @@ impl Drop for Saved {
     }
 }
 
-/// A file that refuses to grow when the disk has no room left.
+/// A file whose writes fail when the disk runs low on space.
 struct Guarded {
     file: File,
     unchecked: u64,

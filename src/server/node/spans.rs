@@ -1,4 +1,4 @@
-//! The spans of a request within a member. Names and attributes are etcd's where etcd has the span.
+//! Tracing spans for request processing. Names and attributes match etcd's where it has the span.
 
 use bytes::Bytes;
 use opentelemetry::Value;
@@ -15,7 +15,7 @@ use base::{
     types::TraceContext,
 };
 
-/// For a range that is read here; none when nothing is recorded.
+/// Creates the span of a local range read. The span is disabled if the request is not traced.
 pub(crate) fn of_range(name: &'static str, range: &RangeRequest) -> Span {
     let span = traces::part(name);
     if !span.is_none() {
@@ -29,7 +29,7 @@ pub(crate) fn of_range(name: &'static str, range: &RangeRequest) -> Span {
     span
 }
 
-/// For a transaction that only reads.
+/// Creates the span of a read-only transaction.
 pub(crate) fn of_reading_txn(txn: &TxnRequest) -> Span {
     let span = traces::part("txn");
     if !span.is_none() {
@@ -39,7 +39,7 @@ pub(crate) fn of_reading_txn(txn: &TxnRequest) -> Span {
     span
 }
 
-/// For a proposal, from the member that received the request to its reply.
+/// Creates the span of a proposal, which lasts until the proposing member has the reply.
 pub(crate) fn of_proposal(operation: &Operation) -> Span {
     let span = traces::part(name_of(operation));
     if !span.is_none() {
@@ -48,7 +48,7 @@ pub(crate) fn of_proposal(operation: &Operation) -> Span {
     span
 }
 
-/// Operations that etcd does not describe have a name and nothing else: their content is private.
+/// Sets the attributes that etcd sets. Other operations get none, as their content is private.
 fn describe(span: &Span, operation: &Operation) {
     if let Operation::Put(put) = operation {
         traces::set(span, "key", text(&put.key));
@@ -85,7 +85,7 @@ fn describe_txn(span: &Span, txn: &TxnRequest) {
     }
 }
 
-/// Key, kind and lease.
+/// Returns the key, type and lease of a transaction operation.
 fn of_operation(operation: &RequestOp) -> (Value, &'static str, i64) {
     use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
     match &operation.request {
@@ -101,17 +101,17 @@ fn nothing() -> (Value, &'static str, i64) {
     ("".into(), "", 0)
 }
 
-/// An attribute is text, which a key need not be.
+/// Converts a key, which need not be UTF-8, to a string attribute.
 fn text(key: &Bytes) -> Value {
     String::from_utf8_lossy(key).into_owned().into()
 }
 
-/// Proposals of a batch whose traces are recorded, by their position.
+/// The trace contexts of the traced proposals in a batch, by position.
 #[derive(Default)]
 pub(crate) struct Traced(Vec<(u32, TraceContext)>);
 
 impl Traced {
-    /// Allocates nothing when no trace is recorded.
+    /// Does not allocate if no proposal is traced.
     pub(crate) fn new(batch: impl Iterator<Item = Option<TraceContext>>) -> Traced {
         let traced = (0..).zip(batch).filter_map(|(at, context)| Some((at, context?)));
         Traced(traced.collect())
@@ -121,7 +121,7 @@ impl Traced {
         self.0.is_empty()
     }
 
-    /// Spans of the way to the leader, which take the places of those that they follow from.
+    /// Starts a `forward` span per traced proposal, and replaces each context with the new span's.
     pub(crate) fn forward(&mut self) -> Vec<Span> {
         let follow = |(_, context): &mut (u32, TraceContext)| {
             let span = traces::follow(*context, "forward", Kind::Client);
@@ -140,7 +140,7 @@ impl Traced {
     }
 }
 
-/// Spans of answering another member, which take the places of those that they follow from.
+/// Starts the spans for handling a peer request, and replaces the request's contexts with theirs.
 pub(crate) fn of_answer(request: &mut Request) -> Vec<Span> {
     if !traces::is_on() {
         return Vec::new();

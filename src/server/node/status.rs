@@ -1,4 +1,4 @@
-//! What a member knows of itself, for Status, health and metrics.
+//! Local member status, for the Status RPC, health checks and metrics.
 
 use std::sync::Arc;
 
@@ -16,33 +16,33 @@ use base::{
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// `None` while leaderless; a leader without a quorum for one election timeout counts as none.
+    /// `None` if there is no leader, or the leader has had no quorum for an election timeout.
     pub leader: Option<MemberId>,
     pub term: u64,
-    /// Index of the newest committed entry that this member knows of.
+    /// The highest commit index known to this member.
     pub committed_index: u64,
     pub applied_index: u64,
     pub is_learner: bool,
     pub sizes: Sizes,
-    /// `quota-backend-bytes` in force.
+    /// The effective `quota-backend-bytes`.
     pub quota_bytes: i64,
     pub versions: Versions,
     pub alarms: Arc<Alarms>,
 }
 
-/// What a member serves to clients.
+/// The set of client RPCs that a member serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serves {
     Everybody,
-    /// It is to become a voter, and serves what etcd's learners serve.
+    /// A future voter: serves the same RPCs as an etcd learner.
     AsLearner,
-    /// A witness, which reports on the cluster and does nothing else.
+    /// Serves only cluster status.
     Nobody,
-    /// A majority has other keys, so it serves neither keys nor leases until it is replaced.
+    /// The local keys differ from the majority's. Serves neither keys nor leases until replaced.
     Diverged,
 }
 
-/// Tells the status of a running member. Clones share it.
+/// Reports the status of a running member. Cheap to clone.
 #[derive(Clone)]
 pub struct StatusHandle {
     raft: Raft,
@@ -81,48 +81,48 @@ impl StatusHandle {
         }
     }
 
-    /// Views of the store that are open now.
+    /// Returns the number of open views of the store.
     pub fn open_views(&self) -> u64 {
         self.storage.open_snapshots()
     }
 
-    /// Which history of the cluster this is: revisions of another one mean nothing here.
+    /// Returns the cluster epoch. Revisions of different epochs are not comparable.
     pub fn epoch(&self) -> u64 {
         self.members.borrow().epoch()
     }
 
-    /// Whether the cluster had this id in an earlier epoch.
+    /// Returns whether the cluster had this id in an earlier epoch.
     pub fn was(&self, cluster: ClusterId) -> bool {
         self.members.borrow().former.contains(&cluster)
     }
 
-    /// What the members have agreed on, as far as this one has applied it.
+    /// Returns the cluster versions from the locally applied state.
     pub fn versions(&self) -> Versions {
         self.members.borrow().versions
     }
 
-    /// A member's region, zone and role, as far as this one has applied them.
+    /// Returns a member's region, zone and role from the locally applied state.
     pub fn labels(&self, of: MemberId) -> Labels {
         self.members.borrow().labels(of).clone()
     }
 
-    /// The alarms that are active as far as this member knows.
+    /// Returns the active alarms from the locally applied state.
     pub fn alarms(&self) -> Arc<Alarms> {
         self.alarms.borrow().clone()
     }
 
-    /// The terms of the applied state, for headers.
+    /// Returns the terms of the applied state, for response headers.
     pub fn terms(&self) -> &Terms {
         self.raft.applied().terms()
     }
 
-    /// Raft's current term, which may be ahead of the applied state.
+    /// Returns Raft's current term, which may be ahead of the applied state.
     pub fn term(&self) -> u64 {
         self.raft.leadership().borrow().term
     }
 
-    /// Judged by the list: a voter that was added serves clients while Raft still waits for it to
-    /// catch up. Asked for every call, so cheap.
+    /// Returns the serving mode according to the membership list, so a new voter serves clients
+    /// while it is still catching up in Raft. Called for every RPC, so it must stay cheap.
     pub fn serves(&self) -> Serves {
         match self.role {
             Role::Voter if self.is_learner() => Serves::AsLearner,
@@ -136,12 +136,12 @@ impl StatusHandle {
         members.get(self.identity.member).is_some_and(|row| row.member.is_learner)
     }
 
-    /// The timing of elections that this member uses.
+    /// Returns this member's heartbeat interval and election timeout.
     pub fn timing(&self) -> Timing {
         self.raft.timing()
     }
 
-    /// The leader, by the same rule as [`Status::leader`]; changes are announced.
+    /// Subscribes to the current leader, as defined by [`Status::leader`].
     pub fn leader(&self) -> watch::Receiver<Option<MemberId>> {
         self.raft.leader()
     }

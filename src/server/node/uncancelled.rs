@@ -1,15 +1,15 @@
-//! Work that must not stop halfway when its caller is cancelled.
+//! Shields work from the cancellation of its caller.
 //!
-//! A client's call is a future that is dropped, at whichever `await` it has reached, when the
-//! client disconnects or its deadline passes. Work that changes shared state on both sides of an
-//! `await` either undoes the first change in a `Drop`, or runs here.
+//! An RPC's future is dropped at any `await` when the client disconnects or its deadline expires.
+//! Work that changes shared state on both sides of an `await` must either undo the first change in
+//! a `Drop`, or run through [`uncancelled`].
 
 use tracing::Instrument;
 
 use crate::storage::joined;
 
-/// Runs `work` to its end in a task of its own, from the first poll on, and returns its result.
-/// `work` must end by itself: nothing cancels it.
+/// Spawns `work` on the first poll and returns its result. Nothing cancels the task, so `work` must
+/// terminate on its own.
 pub(crate) async fn uncancelled<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> T {

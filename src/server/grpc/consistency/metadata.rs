@@ -1,4 +1,4 @@
-//! What clients say about consistency in the metadata of a call, in our terms or in Cosmos DB's.
+//! Parses the consistency headers of a request, under Orrery's or Cosmos DB's names.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{grpc::deadline, node::Bound};
 use base::types::Level;
 
 const LEVEL: &str = "x-consistency";
-/// Cosmos DB's names for it.
+/// Cosmos DB's aliases of [`LEVEL`].
 const COSMOS_LEVEL: &str = "x-ms-consistency-level";
 const COSMOS_STRATEGY: &str = "x-ms-cosmos-read-consistency-strategy";
 const STALENESS_MS: &str = "x-max-staleness-ms";
@@ -17,21 +17,20 @@ const STALENESS_REVISIONS: &str = "x-max-staleness-revisions";
 const MIN_REVISION: &str = "x-min-revision";
 const COSMOS_TOKEN: &str = "x-ms-session-token";
 
-/// All of these names begin with this, and none of those that gRPC clients send of their own
-/// accord.
+/// Common prefix of these headers. No standard gRPC header has it.
 const PREFIX: &str = "x-";
 
-/// Characters of an invalid value that are shown in the error.
+/// Maximum characters of an invalid value that are quoted in the error.
 const SHOWN_CHARS_MAX: usize = 64;
 
-/// The level that a client asks for by name.
+/// The value of the level header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Word {
     Level(Level),
     LatestCommitted,
 }
 
-/// What the metadata of one call says. All of it is optional.
+/// The consistency headers of one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Said {
     pub(super) word: Option<Word>,
@@ -39,14 +38,14 @@ pub(super) struct Said {
     pub(super) token: Option<Token>,
 }
 
-/// Whether any of the headers may be about consistency.
+/// Returns whether any header might be a consistency header.
 pub(super) fn says_something(headers: &HeaderMap) -> bool {
     headers.keys().any(|name| name.as_str().starts_with(PREFIX))
 }
 
 impl Said {
     /// # Errors
-    /// A value is invalid, or two of them contradict each other.
+    /// Fails if a value is invalid or two values conflict.
     pub(super) fn read(headers: &HeaderMap) -> Result<Said, Wrong> {
         let (mut word, mut token, mut time, mut revisions) = (None, None, None, None);
         for (name, value) in headers {
@@ -70,7 +69,7 @@ impl Said {
     }
 }
 
-/// Proxies may repeat what a client says, but not contradict it.
+/// Sets `slot`. Proxies may repeat a header, but not with a different value.
 fn once<T: PartialEq>(what: &'static str, known: &mut Option<T>, value: T) -> Result<(), Wrong> {
     match known {
         Some(known) if *known != value => Err(Wrong::SaidTwice(what)),
@@ -90,7 +89,7 @@ fn shown(value: &str) -> String {
     value.chars().take(SHOWN_CHARS_MAX).collect()
 }
 
-/// `None` stands for the default. Cosmos DB writes the names as one word, with capitals.
+/// Parses a level, where `None` means the default. Also accepts Cosmos DB's PascalCase names.
 fn level(header: &'static str, value: &HeaderValue) -> Result<Option<Word>, Wrong> {
     let value = text(header, value)?;
     let word = match value.to_ascii_lowercase().as_str() {
@@ -118,8 +117,8 @@ fn seen(header: &'static str, value: &HeaderValue) -> Result<Token, Wrong> {
     Token::parse(value).ok_or_else(|| Wrong::NotAToken { header, value: shown(value) })
 }
 
-/// How long to try: seven eighths of the client's `grpc-timeout`, so that it learns the reason
-/// before it gives up. `None` if it sets no timeout.
+/// Returns 7/8 of the client's `grpc-timeout`, if any, so that the client receives a specific error
+/// before its deadline.
 pub(super) fn patience(headers: &HeaderMap) -> Option<Duration> {
     let timeout = deadline::timeout(headers)?;
     Some(timeout - timeout / 8)

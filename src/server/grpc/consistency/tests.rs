@@ -1,4 +1,4 @@
-//! What a request may say about its consistency, and what follows from it.
+//! Tests of consistency header parsing and level resolution.
 
 use http::{HeaderName, HeaderValue};
 
@@ -10,7 +10,7 @@ fn bounded(ms: Option<u64>, revisions: Option<u64>) -> Consistency {
     Consistency::Bounded(Bound { time: ms.map(Duration::from_millis), revisions })
 }
 
-/// Headers from text: `name: value`, separated by commas.
+/// Parses comma-separated `name: value` pairs.
 fn headers(text: &str) -> HeaderMap {
     let headers = text.split(", ").filter(|it| !it.is_empty()).map(|header| {
         let (name, value) = header.split_once(": ").unwrap();
@@ -206,7 +206,7 @@ fn what_makes_no_sense_is_refused_with_the_header_and_the_value() {
     assert!(read(&long, Consistency::Strong, false).unwrap_err().to_string().len() < 200);
 }
 
-/// A session may be as strong as its default allows, and in any case sees what it has seen before.
+/// A session may use any level that its default allows, and still never reads backwards.
 #[test]
 fn a_session_token_beside_another_level_holds_as_well() {
     for text in

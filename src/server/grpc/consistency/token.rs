@@ -1,23 +1,23 @@
-//! How much a session has seen, as a text that its client carries.
+//! Session tokens, in which a client carries the latest revision that it has seen.
 
 use std::fmt;
 
 use super::Wrong;
 use base::types::{ClusterId, Revision};
 
-/// `cluster:epoch:revision`, with the cluster in hexadecimal as everywhere; or only the revision,
-/// which every answer of etcd has in its header.
+/// Either `cluster:epoch:revision`, with a hexadecimal cluster id, or a bare revision as found in
+/// any etcd response header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Token {
-    /// `None` if the token does not name it; it then has no epoch either.
+    /// `None` for a bare revision, which has no epoch either.
     pub(super) cluster: Option<ClusterId>,
     pub(super) epoch: u64,
-    /// `None` for a session that has seen nothing.
+    /// `None` for a new session.
     pub(super) revision: Option<Revision>,
 }
 
 impl Token {
-    /// `None` for an invalid token.
+    /// Returns `None` for an invalid token.
     pub(super) fn parse(text: &str) -> Option<Token> {
         let revision = |text: &str| {
             let digits = text.bytes().all(|byte| byte.is_ascii_digit());
@@ -35,8 +35,8 @@ impl Token {
         Some(Token { cluster: Some(ClusterId(cluster)), epoch, revision: revision(seen)? })
     }
 
-    /// Revisions of another history mean nothing in this one. `was` recognizes the ids that the
-    /// cluster had in earlier epochs.
+    /// Rejects a token of another history, whose revisions are not comparable. `is_former`
+    /// recognizes the cluster's ids from earlier epochs.
     pub(super) fn check(
         self,
         cluster: ClusterId,

@@ -1,4 +1,4 @@
-//! The leaders of an election, one after the other, with every value that they proclaim.
+//! The Observe RPC: streams each successive leader of an election and every value it proclaims.
 
 use std::collections::VecDeque;
 
@@ -18,26 +18,26 @@ use base::proto::{
     v3electionpb::LeaderResponse,
 };
 
-/// What an observer is waiting for.
+/// The state of an observer.
 enum Awaited {
-    /// The answer to who leads now.
+    /// Must look up the current leader.
     Answer,
-    /// The first key in the queue, which was empty.
+    /// Watching an empty election for its first key.
     First(WatchSession),
-    /// Changes to the leader's key.
+    /// Watching the leader's key.
     Change(WatchSession),
 }
 
 struct Observer {
     queue: Queue,
     awaited: Awaited,
-    /// Values that the leader has proclaimed and that are not delivered yet.
+    /// Proclaimed values that have not been delivered yet.
     values: VecDeque<LeaderResponse>,
-    /// The leader's key is gone.
+    /// The leader's key has been deleted.
     is_over: bool,
 }
 
-/// Ends without an error, as in etcd, when this member can't tell the leader.
+/// Returns the stream of leaders. As in etcd, it ends without an error if a lookup or watch fails.
 pub(super) fn leaders(queue: Queue) -> impl Stream<Item = Result<LeaderResponse, Status>> {
     let observer =
         Observer { queue, awaited: Awaited::Answer, values: VecDeque::new(), is_over: false };
@@ -84,7 +84,7 @@ impl Observer {
         let put = response.events.iter().find(|event| is_put(event));
         let leader = put.and_then(|event| event.kv.clone());
         if let (Some(header), Some(leader)) = (self.header(response.header), leader) {
-            // A response may hold several revisions: the next watch must see those after this one.
+            // A response may span several revisions, and the next watch must see the later ones.
             let revision = leader.mod_revision;
             self.follow(ResponseHeader { revision, ..header }, leader);
         }
@@ -117,7 +117,7 @@ fn watch(client: &Client, leader: &KeyValue, revision: i64) -> WatchSession {
     })
 }
 
-/// `None` if the watch can't continue.
+/// Returns `None` if the watch has failed or was cancelled.
 async fn next(session: &mut WatchSession) -> Option<WatchResponse> {
     let response = session.next_response().await.map_err(node::Error::from).ok()?;
     (!response.canceled).then_some(response)

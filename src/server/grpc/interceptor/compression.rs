@@ -1,5 +1,6 @@
-//! Messages that a client has compressed. Its answers are compressed in the same way, as by etcd;
-//! those to other clients are not: gzip takes more time than most networks.
+//! gRPC message compression, hand-written to match grpc-go's behaviour and error messages.
+//!
+//! As in etcd, responses are compressed only if the request was: gzip is slower than most networks.
 
 use std::{
     io::{Read, Write},
@@ -20,10 +21,10 @@ use crate::grpc::http_header;
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GZIP: HeaderValue = HeaderValue::from_static("gzip");
 
-/// The first byte of a compressed message.
+/// The flag byte of a compressed message.
 const IS_PACKED: u8 = 1;
 
-/// How the messages of a call are sent, both ways.
+/// The message encoding of an RPC, used in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
     Plain,
@@ -41,7 +42,7 @@ impl Encoding {
         }
     }
 
-    /// The request as if it had not been compressed, with messages of at most `limit` bytes.
+    /// Decompresses the messages of `request`, each to at most `limit` bytes.
     pub(super) fn unpacked(self, mut request: Request, limit: usize) -> Request {
         if self == Encoding::Plain {
             return request;
@@ -80,10 +81,10 @@ fn gunzip(message: &[u8], limit: usize) -> Result<Vec<u8>, Refusal> {
 fn gzip(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     let packed = encoder.write_all(message).and_then(|()| encoder.finish());
-    packed.expect("memory takes all that is written")
+    packed.expect("writing to a Vec cannot fail")
 }
 
-/// A body whose messages are changed one by one, each with the byte before it.
+/// A body that transforms each message and its flag byte.
 struct Changed<F> {
     body: Body,
     received: BytesMut,
@@ -140,7 +141,7 @@ impl<F: FnMut(u8, Bytes) -> Result<(u8, Bytes), Refusal> + Unpin> HttpBody for C
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
                     self.is_over = true;
-                    // The reader of the body reports that the rest is missing.
+                    // Pass on a truncated message, so that the decoder reports it.
                     let rest = Some(self.received.split().freeze());
                     let rest = rest.filter(|rest| !rest.is_empty());
                     return Poll::Ready(rest.map(|rest| Ok(Frame::data(rest))));
@@ -166,7 +167,7 @@ mod tests {
         [&[kind], &length[..], message].concat()
     }
 
-    /// A body that comes in pieces of this size.
+    /// Returns a body that arrives in chunks of `size` bytes.
     fn pieces(bytes: &[u8], size: usize) -> Body {
         let pieces: Vec<_> =
             bytes.chunks(size).map(|it| Ok::<_, Infallible>(it.to_vec())).collect();
@@ -196,7 +197,7 @@ mod tests {
         }
         let cut = &sent[..sent.len() - 1];
         let read = unpacked(pieces(cut, 9)).await.unwrap();
-        assert!(read.len() > expected[..3].concat().len(), "its reader sees that something lacks");
+        assert!(read.len() > expected[..3].concat().len(), "truncated message was not passed on");
     }
 
     #[tokio::test]

@@ -1,8 +1,8 @@
-//! A short way for the calls that come by the thousand: past the router, its layers and tonic's
-//! buffers, to the same service and with the same counts.
+//! A fast path for high-volume KV RPCs. It bypasses the router, its layers and tonic's buffers, but
+//! calls the same service and updates the same metrics.
 //!
-//! It takes only a call that has arrived in full and that the gate has nothing against. All others
-//! go the long way as they came, so refusals and their words exist only there.
+//! It accepts only requests that have fully arrived and pass every check of the [`Interceptor`].
+//! All others fall back to the router unchanged, so rejections are implemented only there.
 
 use std::{
     collections::VecDeque,
@@ -23,12 +23,12 @@ use super::{Gate, compression::Encoding, frames::PREFIX, operations, response::C
 use crate::grpc::{ListenerDefault, kv::Messages, method, status};
 use base::proto::etcdserverpb::kv_server::Kv;
 
-/// Bytes of a request beyond which the layers cost little beside the copying.
+/// Maximum request size. Above it, the router's overhead is small compared to copying.
 const BYTES_MAX: usize = 64 << 10;
 
 type Service = Arc<dyn Kv<RangeStreamStream = Messages>>;
 
-/// The way to the KV service for ranges, puts, deletions and transactions.
+/// Dispatches Range, Put, DeleteRange and Txn directly to the KV service.
 #[derive(Clone)]
 pub struct ShortWay {
     gate: Arc<Gate>,
@@ -36,7 +36,7 @@ pub struct ShortWay {
     default: Option<ListenerDefault>,
 }
 
-/// The answer to come, or the call for the long way.
+/// The response future, or the request for the router to handle.
 type Taken<Refused> = Result<BoxFuture<'static, Response>, Refused>;
 
 impl ShortWay {
@@ -44,13 +44,13 @@ impl ShortWay {
         ShortWay { gate, kv, default: None }
     }
 
-    /// The same for a listener with a default of its own.
+    /// Sets a per-listener default consistency level.
     pub fn with_default(self, default: ListenerDefault) -> ShortWay {
         ShortWay { default: Some(default), ..self }
     }
 
-    /// Begins a gRPC call, or gives it back with nothing counted and nothing lost.
-    #[expect(clippy::result_large_err, reason = "it is passed on at once, and is no error")]
+    /// Starts the RPC, or returns the request intact without updating any metrics.
+    #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
     pub(crate) fn take<B>(&self, request: http::Request<B>) -> Taken<Request>
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
@@ -67,7 +67,7 @@ impl ShortWay {
         taken.map_err(|parts| Request::from_parts(parts, Body::new(body)))
     }
 
-    /// The position of the call's method, if it may come this way.
+    /// Returns the method index if the RPC is eligible for the fast path.
     fn admitted(&self, parts: &Parts) -> Option<usize> {
         let position = method::position(parts.uri.path())?;
         let method = &method::ALL[position];
@@ -77,7 +77,7 @@ impl ShortWay {
         is_admitted.then_some(position)
     }
 
-    #[expect(clippy::result_large_err, reason = "it is passed on at once, and is no error")]
+    #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
     fn begin(&self, position: usize, parts: Parts, message: Bytes) -> Taken<Parts> {
         let (kv, settings) = (self.kv.clone(), &self.gate.settings);
         let (name, call) = (method::ALL[position].name, (position, parts));
@@ -95,7 +95,7 @@ impl ShortWay {
         }
     }
 
-    #[expect(clippy::result_large_err, reason = "it is passed on at once, and is no error")]
+    #[expect(clippy::result_large_err, reason = "`Err` only hands the request back")]
     fn serve<Q, A, F>(
         &self,
         (position, mut parts): (usize, Parts),
@@ -127,17 +127,17 @@ impl ShortWay {
     }
 }
 
-/// A body of which everything has been read that was there without waiting.
+/// A body whose immediately available frames have been read.
 struct Arrived<B> {
     read: VecDeque<Result<Frame<Bytes>, BoxError>>,
-    /// `None` after its end.
+    /// `None` if the body has ended.
     rest: Option<B>,
 }
 
 impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> Arrived<B> {
     fn of(mut body: B) -> Arrived<B> {
         let (mut read, mut bytes) = (VecDeque::new(), 0);
-        // Whoever reads on leaves a waker of their own.
+        // A no-op waker suffices: the next reader registers its own.
         let mut context = Context::from_waker(Waker::noop());
         while !body.is_end_stream() {
             let polled = match bytes < BYTES_MAX {
@@ -147,14 +147,14 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> Arrived<B> {
             let Poll::Ready(frame) = polled else { return Arrived { read, rest: Some(body) } };
             let Some(frame) = frame else { break };
             let data = frame.as_ref().ok().and_then(Frame::data_ref);
-            // An empty frame counts too, and nothing is read after one that is no data.
+            // Empty frames count towards the limit too, and a non-data frame stops the read.
             bytes += data.map_or(BYTES_MAX, |data| PREFIX + data.len());
             read.push_back(frame.map_err(Into::into));
         }
         Arrived { read, rest: None }
     }
 
-    /// The message, if the body has ended and is exactly one that is not compressed.
+    /// Returns the message if the body is complete and holds exactly one uncompressed message.
     fn message(&self) -> Option<Bytes> {
         let data = self.read.iter().map(|frame| frame.as_ref().ok()?.data_ref());
         if self.rest.is_some() || data.clone().any(|data| data.is_none()) {
@@ -185,8 +185,8 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Arri
     }
 }
 
-/// The response for an answer, which is encoded only when its body is read: a large one, on another
-/// thread.
+/// Builds the HTTP response. The message is encoded lazily when the body is polled, so that a large
+/// one can be encoded on another thread.
 fn encoded<A: Message + Unpin + 'static>(answer: tonic::Response<A>) -> Result<Response, Status> {
     let (metadata, message, extensions) = answer.into_parts();
     let bytes = message.encoded_len();
@@ -197,9 +197,9 @@ fn encoded<A: Message + Unpin + 'static>(answer: tonic::Response<A>) -> Result<R
     Ok(response)
 }
 
-/// What is still to be sent of a successful call.
+/// The unsent part of a successful unary response.
 enum Answer<A> {
-    /// With its encoded length.
+    /// The message and its encoded length.
     Message(A, u32),
     Status,
     Nothing,

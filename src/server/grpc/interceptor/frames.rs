@@ -1,22 +1,22 @@
-//! Where messages begin in a stream of bytes.
+//! Finds gRPC message boundaries in a byte stream.
 
 use hyper::body::Bytes;
 
-/// Each message is preceded by a flag byte and four bytes of length.
+/// Size of the message prefix: 1 flag byte and a 4-byte length.
 pub(super) const PREFIX: usize = 5;
 
-/// Follows gRPC's framing through the chunks of a body, whose boundaries mean nothing.
+/// Tracks gRPC framing across body chunks, which may be split anywhere.
 #[derive(Default)]
 pub(super) struct Frames {
     prefix: [u8; PREFIX],
-    /// Bytes of the prefix that have arrived.
+    /// Bytes of the prefix received so far.
     filled: usize,
-    /// Bytes of the message that are still to come.
+    /// Bytes of the current message not yet received.
     remaining: usize,
 }
 
 impl Frames {
-    /// Lengths of the messages whose prefix is complete with this chunk.
+    /// Returns the length of each message whose prefix ends in `chunk`.
     pub(super) fn lengths<'a>(&'a mut self, chunk: &'a Bytes) -> impl Iterator<Item = usize> + 'a {
         let mut rest = chunk.as_ref();
         std::iter::from_fn(move || {
@@ -43,7 +43,7 @@ impl Frames {
 mod tests {
     use super::*;
 
-    /// Two messages, of three bytes and of none, and one of 70,000 that has only begun.
+    /// Messages of 3 and 0 bytes, and the start of one of 70,000 bytes.
     const STREAM: &[u8] = &[0, 0, 0, 0, 3, 9, 9, 9, 0, 0, 0, 0, 0, 0, 0, 1, 17, 112, 9, 9];
 
     #[test]

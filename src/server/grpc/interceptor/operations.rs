@@ -1,7 +1,7 @@
-//! How many operations a transaction holds, counted before any of them is decoded.
+//! Limits the number of operations in a transaction before it is decoded.
 //!
-//! An operation takes two bytes on the wire and about 140 in memory. A message of the largest size
-//! could therefore cost seventy times its own size, until its client ends the call.
+//! An operation can take 2 bytes on the wire and about 140 in memory. Without this limit, a
+//! maximum-size message could hold 70 times its size until the client ends the RPC.
 
 use axum::{
     body::{self, Body},
@@ -16,29 +16,29 @@ use crate::{
     settings::Settings,
 };
 
-/// Comparisons and operations, nested ones included, are at most this many times `max-txn-ops`.
-/// Real transactions are far below: each operation of a full one may be a full one itself.
+/// The limit on comparisons and operations, including nested ones, as a multiple of `max-txn-ops`.
+/// It allows a full transaction of full transactions, far above real workloads.
 const TIMES_MAX_TXN_OPS: usize = 128;
 
-/// Deeper than the decoder goes.
+/// Exceeds the protobuf decoder's recursion limit.
 const DEPTH_MAX: usize = 128;
 
-/// Fields of a `TxnRequest`.
+/// Field numbers of `TxnRequest`.
 const COMPARE: u64 = 1;
 const SUCCESS: u64 = 2;
 const FAILURE: u64 = 3;
 
-/// Field of a `RequestOp` that holds a transaction.
+/// Field number of `RequestOp.request_txn`.
 const NESTED: u64 = 4;
 
-/// Waits for the whole request, and returns it if it holds no more than it may.
+/// Buffers the request, and returns it if it is within the limit.
 pub(super) async fn bounded(request: Request, settings: &Settings) -> Result<Request, Status> {
     let (parts, body) = request.into_parts();
     let bytes = body::to_bytes(body, PREFIX + settings.message_bytes_max())
         .await
         .map_err(status::of_body)?;
-    // A good client sends only one message. A second one would be decoded too, only to be thrown
-    // away, so it is left out.
+    // A well-behaved client sends one message. Drop any others, which would be decoded only to be
+    // discarded.
     let bytes = first_message(bytes);
     if bytes.get(PREFIX..).is_some_and(|txn| !are_few(txn, settings)) {
         return Err(Invalid::TooManyOperations.into());
@@ -46,7 +46,7 @@ pub(super) async fn bounded(request: Request, settings: &Settings) -> Result<Req
     Ok(Request::from_parts(parts, Body::from(bytes)))
 }
 
-/// Whether an encoded transaction holds no more than it may.
+/// Returns whether an encoded transaction is within the limit.
 pub(super) fn are_few(txn: &[u8], settings: &Settings) -> bool {
     fits(txn, &mut settings.max_txn_ops.saturating_mul(TIMES_MAX_TXN_OPS), DEPTH_MAX)
 }
@@ -59,7 +59,7 @@ fn first_message(mut body: Bytes) -> Bytes {
     body
 }
 
-/// Subtracts what a transaction holds from what is left; false if that is too little.
+/// Subtracts the operation count of `txn` from `left`. Returns `false` if that runs out.
 fn fits(txn: &[u8], left: &mut usize, depth: usize) -> bool {
     let Some(depth) = depth.checked_sub(1) else { return true };
     Fields(txn).all(|(field, operation)| match field {
@@ -76,8 +76,8 @@ fn take(left: &mut usize) -> bool {
     left.checked_sub(1).map(|less| *left = less).is_some()
 }
 
-/// The fields of a message, each with its content if it has a length. Ends where the decoder gives
-/// up, too.
+/// Iterates over the field numbers and payloads of an encoded message. Stops at malformed input,
+/// where the decoder would also fail.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
@@ -92,7 +92,7 @@ impl<'a> Iterator for Fields<'a> {
                 let length = self.varint()?;
                 self.split(usize::try_from(length).ok()?)?
             }
-            // The fields of a group follow, and are counted as if they were outside it.
+            // Group markers: the fields of a group are counted as if they were outside it.
             3 | 4 => &[],
             5 => self.split(4)?,
             _ => return None,
@@ -144,7 +144,7 @@ mod tests {
         TxnRequest { success: vec![inner], ..Default::default() }
     }
 
-    /// The code with which a message, valid or not, is refused.
+    /// Returns the status code if `message`, which may be malformed, is rejected.
     async fn refused(message: &[u8]) -> Option<Code> {
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
         let body = [&[0], &length[..], message].concat();
@@ -177,7 +177,7 @@ mod tests {
         }
     }
 
-    /// The decoder merges the parts of a message that comes twice.
+    /// The decoder merges repeated occurrences of a message field.
     #[tokio::test]
     async fn operations_in_parts_are_counted_together() {
         let nested = nested(txn(0, 100, 0)).success.remove(0).encode_to_vec();
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(refused(&message).await, Some(Code::InvalidArgument));
     }
 
-    /// Whatever ends the count in the first message must not hide a second one.
+    /// A second message must not bypass the count of the first.
     #[tokio::test]
     async fn a_second_message_is_not_decoded() {
         let first = [0, 0, 0, 0, 2, 0x1a, 0];

@@ -1,9 +1,9 @@
-//! Reads the requests of a stream as they arrive, into a bounded queue.
+//! Reads a request stream ahead into a bounded buffer.
 //!
-//! A service reads its next request only when it has room for the response. h2 keeps each unread
-//! DATA frame by itself, at many times the size of a small request, and closes a connection that
-//! has too many. Here their bytes are kept in one buffer. When that is full, flow control makes the
-//! client wait.
+//! A service reads its next request only when it has capacity for the response. h2 stores each
+//! unread DATA frame separately, at many times the size of a small request, and closes a connection
+//! that has too many. This module moves their bytes into one buffer. When that is full, flow
+//! control blocks the client.
 
 use std::{
     pin::Pin,
@@ -18,13 +18,13 @@ use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Bytes of one stream that wait for the service: 250,000 lease renewals.
+/// Maximum buffered bytes per stream: 250,000 lease renewals.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes that the service gets at a time. It copies them, and keeps the room for them.
+/// Maximum chunk passed to the service, which copies it into a buffer that never shrinks.
 const CHUNK_BYTES_MAX: usize = 16 << 10;
 
-/// A request body that a task of its own reads. The task ends when this is dropped.
+/// A request body that is read by a background task. Dropping it aborts the task.
 pub(super) struct ReadAhead {
     queue: Arc<Queue>,
     _reader: AbortOnDropHandle<()>,
@@ -69,7 +69,7 @@ async fn read(body: Body, queue: Arc<Queue>) {
 }
 
 impl Queue {
-    /// Changes the state, and wakes the service.
+    /// Updates the state and wakes the service.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.lock();
         change(&mut state);
@@ -81,7 +81,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no code panics while it holds this lock")
+        self.state.lock().expect("lock poisoned")
     }
 }
 
@@ -95,7 +95,7 @@ impl HttpBody for ReadAhead {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let mut state = self.queue.lock();
         if !state.bytes.is_empty() {
-            // Taking all of it leaves an idle stream without a buffer.
+            // Take the whole buffer, so that an idle stream holds no memory.
             let chunk = match state.bytes.len() {
                 ..=CHUNK_BYTES_MAX => std::mem::take(&mut state.bytes),
                 _ => state.bytes.split_to(CHUNK_BYTES_MAX),
@@ -128,7 +128,7 @@ mod tests {
 
     const CHUNK: usize = 1024;
 
-    /// A body of numbered chunks that ends with an error, and the number of chunks read from it.
+    /// Returns a body of numbered chunks that ends in an error, and a count of the chunks read.
     fn counted(chunks: usize) -> (Body, Arc<AtomicUsize>) {
         let read = Arc::new(AtomicUsize::new(0));
         let counter = read.clone();
@@ -150,7 +150,7 @@ mod tests {
 
         let mut all = Vec::new();
         let error = loop {
-            match ahead.next().await.expect("the error comes before the end") {
+            match ahead.next().await.expect("stream ended without the error") {
                 Ok(chunk) => all.extend(chunk),
                 Err(error) => break error,
             }

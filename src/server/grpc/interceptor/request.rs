@@ -1,4 +1,4 @@
-//! The body of a request, with a limit on its messages.
+//! Message size limit and metrics for request bodies.
 
 use std::{
     pin::Pin,
@@ -13,9 +13,9 @@ use tonic::Status;
 use super::{Refusal, frames::Frames};
 use crate::grpc::Metrics;
 
-/// Fails at the first message that is too large, before any of it is kept.
+/// A body that fails at the first oversized message, before buffering any of it.
 ///
-/// tonic has such a limit too, but with a message and a code that no client knows.
+/// tonic has such a limit too, but etcd clients do not recognize its status code and message.
 pub(super) struct Limited {
     body: Body,
     frames: Frames,

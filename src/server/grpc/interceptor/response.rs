@@ -1,4 +1,4 @@
-//! The answer to a call: counted, and ended when it must end.
+//! Metrics and abort handling for response bodies.
 
 use std::{
     pin::Pin,
@@ -15,11 +15,11 @@ use tonic::{Code, Status};
 use super::{EndOfCall, Gate, Refusal, frames::Frames};
 use crate::grpc::{http_header, kv::large_response, method, offload};
 
-/// A call under way. However it ends, it is counted as handled exactly once.
+/// An RPC in progress. Counted as handled exactly once, on drop.
 pub(super) struct Call {
     gate: Arc<Gate>,
     position: usize,
-    /// `Canceled` until the outcome is known: a client that goes away cancels its call.
+    /// `Cancelled` until the outcome is known, because a client disconnect cancels the RPC.
     code: Code,
     begun: Option<Instant>,
 }
@@ -34,9 +34,9 @@ impl Call {
         Call { gate, position, code: Code::Cancelled, begun }
     }
 
-    /// Passes the answer on; the call ends with the end of its body.
+    /// Wraps `response` so that the RPC ends when its body does.
     pub(super) fn answer(mut self, response: Response, end: Option<EndOfCall>) -> Response {
-        // An error without a body has its status in the headers.
+        // A trailers-only response has its status in the headers.
         if let Some(code) = code(response.headers()) {
             self.code = code;
             return response;
@@ -82,13 +82,13 @@ impl Answer {
         }
     }
 
-    /// The last frame of a stream that the server ends.
+    /// Aborts the stream and returns its final trailers frame.
     fn end(&mut self, refusal: Refusal) -> Frame<Bytes> {
         let mut trailers = HeaderMap::new();
-        Status::from(refusal).add_header(&mut trailers).expect("texts travel percent-encoded");
+        Status::from(refusal).add_header(&mut trailers).expect("message is percent-encoded");
         let frame = Frame::trailers(trailers);
         self.look_at(&frame);
-        // The service's side of the stream stops now, not when the client has read the end.
+        // Drop the service's stream now, rather than when the client has read the trailers.
         self.body = Body::empty();
         self.end = None;
         frame

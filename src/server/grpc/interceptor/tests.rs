@@ -1,4 +1,4 @@
-//! Calls through the gate, in front of a service that needs no node.
+//! Tests of the interceptor, in front of services that need no node.
 
 use std::{future::poll_fn, time::Duration};
 
@@ -31,7 +31,7 @@ fn settings() -> Settings {
     Settings { max_request_bytes: 100, ..Settings::default() }
 }
 
-/// The gate in front of the health service, which needs no node and has a call of each kind.
+/// The interceptor in front of the health service, which has both unary and streaming RPCs.
 struct Edge {
     router: Router,
     metrics: Metrics,
@@ -87,13 +87,13 @@ fn edge() -> Edge {
     edge_of(Some(1), Serves::Everybody)
 }
 
-/// A call with one message of the given length.
+/// Builds a request with one message of the given length.
 fn call(path: &str, message_bytes: usize) -> Request {
     let mut body = vec![0];
     body.extend(u32::try_from(message_bytes).unwrap().to_be_bytes());
     body.resize(body.len() + message_bytes, 0);
     if message_bytes > 0 {
-        // The name of a service that does not exist.
+        // Pad with the name of a nonexistent service.
         let mut message = HealthCheckRequest { service: "x".repeat(message_bytes) };
         while message.encoded_len() > message_bytes {
             message.service.pop();
@@ -167,7 +167,7 @@ async fn who_is_not_what_a_call_needs_is_refused_before_it_is_read() {
     assert_eq!(edge.status(call(DEFRAGMENT, 0)).await, refused);
     assert_eq!(edge.counted(DEFRAGMENT, Code::Unauthenticated), (1, 1));
     let by_root = with_header(call(DEFRAGMENT, 0), "token", b"root's");
-    assert_eq!(edge.status(by_root).await.0, Code::Unimplemented, "nobody serves it here");
+    assert_eq!(edge.status(by_root).await.0, Code::Unimplemented, "passes the auth check");
 }
 
 #[tokio::test]
@@ -189,7 +189,7 @@ async fn a_message_is_refused_by_its_length_alone() {
     assert_eq!(edge.status(call(CHECK, limit + 1)).await, too_large);
     assert_eq!(edge.counted(CHECK, Code::ResourceExhausted), (2, 1));
 
-    // Only the length has arrived, and nothing waits for the rest.
+    // The prefix alone is rejected, without waiting for the payload.
     let announced = [&[0][..], &(u32::MAX).to_be_bytes()].concat();
     let request = call(CHECK, 0).map(|_| Body::from(announced));
     let text = format!("grpc: received message larger than max ({} vs. {limit})", u32::MAX);
@@ -260,7 +260,7 @@ async fn a_call_ends_when_its_client_has_given_up() {
         assert_eq!(begun.elapsed().as_secs(), 2, "{path}");
         assert_eq!(edge.counted(path, Code::DeadlineExceeded), (1, 1), "{path}");
     }
-    // A client that stops in the middle of its request.
+    // The client stalls in the middle of its request.
     let request = call("/etcdserverpb.KV/Txn", 0);
     let request =
         request.map(|_| Body::from_stream(futures::stream::pending::<Result<Bytes, Status>>()));
@@ -274,7 +274,7 @@ async fn a_compressed_call_is_answered_in_the_same_way() {
     let edge = edge();
     let gzip = |request| with_header(request, "grpc-encoding", b"gzip");
     let response = edge.send(gzip(call(CHECK, 20))).await;
-    assert_eq!(status(response).await.0, Code::NotFound, "what is not compressed may come as well");
+    assert_eq!(status(response).await.0, Code::NotFound, "uncompressed messages are accepted too");
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     std::io::Write::write_all(&mut encoder, b"\x0a\x01x").unwrap();
     let message = encoder.finish().unwrap();
@@ -284,7 +284,7 @@ async fn a_compressed_call_is_answered_in_the_same_way() {
     let response = edge.send(gzip(call(CHECK, 0))).await;
     assert_eq!(response.headers()["grpc-encoding"], "gzip");
     let plain = edge.send(with_header(call(CHECK, 0), "grpc-accept-encoding", b"gzip")).await;
-    assert!(!plain.headers().contains_key("grpc-encoding"), "nobody who does not compress");
+    assert!(!plain.headers().contains_key("grpc-encoding"), "request was not compressed");
     let unknown = with_header(call(CHECK, 0), "grpc-encoding", b"snappy");
     let text = "grpc: Decompressor is not installed for grpc-encoding \"snappy\"";
     assert_eq!(edge.status(unknown).await, code_and_text(Code::Unimplemented, text));
@@ -298,7 +298,7 @@ async fn a_learner_serves_little() {
     for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"] {
         assert_eq!(edge.status(call(path, 0)).await, refused, "{path}");
     }
-    assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok, "it is looked after like any member");
+    assert_eq!(edge.status(call(CHECK, 0)).await.0, Code::Ok, "learners serve health checks");
     let served: Vec<&str> = method::ALL
         .iter()
         .filter(|method| edge_admits(method, Serves::AsLearner))

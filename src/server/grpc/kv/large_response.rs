@@ -1,9 +1,8 @@
-//! Answers that are too large to hold in memory: the keys of their ranges are read as the client
-//! takes them.
+//! Range responses that are too large to hold in memory. Their keys are read at the client's pace.
 //!
-//! A message begins with its length, so all keys are read once to measure them. They are kept while
-//! there is room; the others are read again. They bypass the encoder, which gets the answer without
-//! them: its output is replaced.
+//! A gRPC message starts with its length, so a first pass reads all keys to measure them. Its pages
+//! are cached while the memory budget lasts, and the rest are read again. tonic encodes the
+//! response without the deferred keys, and [`splice`] replaces its output with the full message.
 
 use std::{
     collections::VecDeque,
@@ -37,35 +36,35 @@ use base::proto::{
     mvccpb::KeyValue,
 };
 
-/// Bytes that all answers under way may keep of what was read to measure them: enough to read most
-/// lists only once, and little compared with what a member uses anyway.
+/// Total bytes of first-pass pages that may be cached. Enough to read most lists only once, and
+/// small compared to a member's other memory use.
 pub(super) const KEPT_BYTES_MAX: u32 = 64 << 20;
 
-/// Shared by all members in one process, since they share its memory.
+/// The cache budget. Process-wide, because members in one process share its memory.
 pub(super) static ROOM: Semaphore = Semaphore::const_new(KEPT_BYTES_MAX as usize);
 
-/// Sorting by value needs all values in memory for a moment, so only one range does it at a time.
+/// Allows one sort by value at a time, because it briefly holds all values in memory.
 static VALUES: Semaphore = Semaphore::const_new(1);
 
-/// Opens a view of the current state. A slow client must not keep an old one open: whatever is
-/// removed meanwhile would stay on disk.
+/// Opens a view of the current state. A slow client must not pin an old view, which would keep
+/// deleted data on disk.
 pub(super) type Views =
     Arc<dyn Fn() -> BoxFuture<'static, Result<View, node::Error>> + Send + Sync>;
 
-/// An answer as it was read: complete, or without the keys of some of its ranges.
+/// A response in which the keys of large ranges are deferred.
 pub(super) struct Read<T> {
     pub(super) response: T,
-    /// One for each range; empty if no range lacks keys.
+    /// One entry per range. May be empty if nothing is deferred.
     missing: Vec<Option<Keys>>,
 }
 
-/// The keys of a range that does not fit on a page.
+/// The keys of a range that exceeds one page.
 struct Keys {
     kept: VecDeque<(Bytes, SemaphorePermit<'static>)>,
-    /// The pages after those that are kept.
+    /// Cursor at the first uncached page.
     rest: Option<Pages>,
     count: usize,
-    /// Their encoded size.
+    /// Encoded size of all keys.
     bytes: usize,
 }
 
@@ -74,24 +73,23 @@ enum Part {
     Keys(Box<Keys>),
 }
 
-/// Marks an answer that lacks keys.
+/// Response extension that carries the deferred keys.
 #[derive(Clone)]
 struct Incomplete {
-    /// Bytes of the whole message.
+    /// Size of the full message.
     bytes: usize,
-    /// How many keys each range lacks, and their bytes.
+    /// The count and size of the deferred keys of each range.
     missing: Arc<[(usize, usize)]>,
     parts: Arc<Mutex<Option<Parts>>>,
 }
 
-/// What is still to be sent of a message.
+/// The unsent parts of a message.
 struct Parts {
     parts: VecDeque<Part>,
     views: Views,
 }
 
-/// Whether all values of a range must be in memory for a moment: it then has to wait for its
-/// [`turn`].
+/// Returns whether `request` sorts a range by value, and so needs a [`sort_permit`].
 pub(super) fn needs_all(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Value && !request.range_end.is_empty()
 }
@@ -118,8 +116,8 @@ pub(super) fn read_txn(view: View, request: &TxnRequest) -> Result<Read<TxnRespo
     Ok(Read { response, missing })
 }
 
-/// Reads what a range asks for: a complete answer if it fits on a page, as a single key always
-/// does; else one without its keys, and the keys.
+/// Reads a range. The response is complete if it fits on one page, as a single key always does.
+/// Otherwise its keys are returned separately.
 fn read(view: &View, request: &RangeRequest) -> Result<(RangeResponse, Option<Keys>), mvcc::Error> {
     let mut pages = view.keys().pages(request)?;
     let mut begin = pages.clone();
@@ -139,7 +137,7 @@ fn read(view: &View, request: &RangeRequest) -> Result<(RangeResponse, Option<Ke
 }
 
 impl Keys {
-    /// Counts a page, which starts at `begin`, and keeps it if there is room.
+    /// Measures the page that starts at `start`, and caches it if the budget allows.
     fn add(&mut self, kvs: Vec<KeyValue>, begin: Pages) {
         let page = RangeResponse { kvs, ..RangeResponse::default() };
         let bytes = page.encoded_len();
@@ -155,7 +153,7 @@ impl Keys {
         }
     }
 
-    /// The next keys, encoded; `None` after the last ones.
+    /// Returns the next encoded page, or `None` at the end.
     async fn next(&mut self, views: &Views) -> Result<Option<Bytes>, axum::Error> {
         if let Some((keys, _)) = self.kept.pop_front() {
             return Ok(Some(keys));
@@ -175,7 +173,7 @@ impl Keys {
 }
 
 impl Read<RangeResponse> {
-    /// The answer; [`completed`] adds the keys that it lacks.
+    /// Builds the response. [`splice`] adds the deferred keys later.
     pub(super) fn answer(
         self,
         views: impl FnOnce() -> Views,
@@ -188,7 +186,7 @@ impl Read<RangeResponse> {
 }
 
 impl Read<TxnResponse> {
-    /// The same for a transaction.
+    /// Builds the response. [`splice`] adds the deferred keys later.
     pub(super) fn answer(
         self,
         views: impl FnOnce() -> Views,
@@ -238,7 +236,7 @@ fn part(message: &impl Message) -> Part {
     Part::Bytes(message.encode_to_vec().into())
 }
 
-/// Fields are sent in the order of their numbers, so the keys follow the header.
+/// Fields are encoded in field number order, so the keys follow the header.
 fn range_parts(response: &RangeResponse, keys: Keys) -> [Part; 3] {
     let RangeResponse { header, more, count, .. } = *response;
     let begin = RangeResponse { header, ..RangeResponse::default() };
@@ -246,9 +244,9 @@ fn range_parts(response: &RangeResponse, keys: Keys) -> [Part; 3] {
     [part(&begin), Part::Keys(Box::new(keys)), part(&end)]
 }
 
-/// A range as one of the responses of a transaction.
+/// Returns the parts of a range that is nested in a `TxnResponse`.
 fn operation_parts(response: &RangeResponse, keys: Keys) -> impl Iterator<Item = Part> {
-    /// `TxnResponse.responses` and `ResponseOp.response_range`, both of which have a length.
+    /// Tags of `TxnResponse.responses` and `ResponseOp.response_range`, both length-delimited.
     const FIELDS: [u8; 2] = [3 << 3 | 2, 1 << 3 | 2];
     let parts = range_parts(response, keys);
     let range: usize = parts.iter().map(Part::bytes).sum();
@@ -256,7 +254,7 @@ fn operation_parts(response: &RangeResponse, keys: Keys) -> impl Iterator<Item =
     let mut begin = Vec::new();
     for (field, length) in FIELDS.into_iter().zip([operation, range]) {
         begin.push(field);
-        prost::encode_length_delimiter(length, &mut begin).expect("a vector grows");
+        prost::encode_length_delimiter(length, &mut begin).expect("a Vec can grow");
     }
     std::iter::once(Part::Bytes(begin.into())).chain(parts)
 }
@@ -270,27 +268,27 @@ impl Part {
     }
 }
 
-/// Bytes of the message that the client gets.
+/// Returns the size of the full message, including deferred keys.
 pub(crate) fn bytes<T: Message>(answer: &Response<T>) -> usize {
     let incomplete = answer.extensions().get::<Incomplete>();
     incomplete.map_or_else(|| answer.get_ref().encoded_len(), |incomplete| incomplete.bytes)
 }
 
-/// How many keys the answer lacks, but the client gets, in the range with this number.
+/// Returns the number of deferred keys in the range at index `range`.
 pub(crate) fn missing<T>(answer: &Response<T>, range: usize) -> usize {
     missing_with_bytes(answer, range).0
 }
 
-/// The same, and the bytes of those keys with their values.
+/// Returns the number and encoded size of the deferred keys in the range at index `range`.
 pub(crate) fn missing_with_bytes<T>(answer: &Response<T>, range: usize) -> (usize, usize) {
     let incomplete = answer.extensions().get::<Incomplete>();
     incomplete.and_then(|incomplete| incomplete.missing.get(range)).copied().unwrap_or_default()
 }
 
-/// Replaces an encoded answer that lacks keys by the complete one.
+/// Replaces the body of a response that has deferred keys with the full message.
 pub(crate) fn completed(response: axum::response::Response) -> axum::response::Response {
     let Some(incomplete) = response.extensions().get::<Incomplete>() else { return response };
-    let length = u32::try_from(incomplete.bytes).expect("it was checked when it was marked");
+    let length = u32::try_from(incomplete.bytes).expect("checked in `defer`");
     let parts = incomplete.parts.lock().unwrap_or_else(PoisonError::into_inner).take();
     let Some(parts) = parts else { return response };
     response.map(|body| {
@@ -299,7 +297,7 @@ pub(crate) fn completed(response: axum::response::Response) -> axum::response::R
         let frames = stream::once(async { Ok(prefix) })
             .chain(stream::try_unfold(parts, Parts::next))
             .chain(Frames(body).filter(|frame| {
-                // The encoder's message is dropped; its status stays.
+                // Drop the encoder's message, but keep its trailers.
                 let is_message = frame.as_ref().is_ok_and(Frame::is_data);
                 std::future::ready(!is_message)
             }));
@@ -325,7 +323,7 @@ impl Parts {
 
 type FrameOrError = Result<Frame<Bytes>, axum::Error>;
 
-/// The frames of a body.
+/// Adapts a body to a stream of frames.
 struct Frames(Body);
 
 impl Stream for Frames {
@@ -339,7 +337,7 @@ impl Stream for Frames {
     }
 }
 
-/// A body of frames.
+/// Adapts a stream of frames to a body.
 struct Whole(BoxStream<'static, FrameOrError>);
 
 impl HttpBody for Whole {

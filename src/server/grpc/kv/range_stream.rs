@@ -1,5 +1,5 @@
-//! The answers to a RangeStream, read as fast as the client takes them: all have keys, only the
-//! last has the header, the count and `more`.
+//! RangeStream responses, read at the client's pace. Every message has keys; only the last has the
+//! header, the count and `more`.
 
 use std::{iter::Peekable, vec};
 
@@ -23,10 +23,10 @@ use base::proto::{
 
 pub(crate) type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
-/// An answer with its first keys.
+/// A RangeStream in progress.
 pub(super) struct Chunks {
     pages: Pages,
-    /// Keys of the page that was read last.
+    /// The unsent keys of the current page.
     keys: Peekable<vec::IntoIter<KeyValue>>,
 }
 
@@ -42,12 +42,13 @@ impl Chunks {
         Ok(self)
     }
 
-    /// A header without the fields that only the edge knows.
+    /// Returns the header, without the fields that the gRPC layer fills in.
     pub(super) fn header(&self) -> Option<ResponseHeader> {
         self.pages.end().header
     }
 
-    /// Each message has at most about `chunk_bytes`, but at least one key while there are any left.
+    /// Returns the stream. Each message holds up to about `chunk_bytes`, and at least one key while
+    /// any remain.
     pub(super) fn messages(
         self,
         header: Option<ResponseHeader>,
@@ -73,7 +74,7 @@ impl Chunks {
     }
 }
 
-/// The next keys that fit, and at least one.
+/// Takes as many keys as fit in `chunk_bytes`, and at least one.
 fn cut(keys: &mut Peekable<vec::IntoIter<KeyValue>>, chunk_bytes: usize) -> Vec<KeyValue> {
     let mut kvs: Vec<KeyValue> = keys.next().into_iter().collect();
     let mut size = kvs.iter().map(Message::encoded_len).sum::<usize>();

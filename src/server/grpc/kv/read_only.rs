@@ -1,14 +1,14 @@
-//! Transactions that change nothing are answered from a view, without going through the log.
+//! Helpers for read-only transactions, which are served from a view and bypass the log.
 
 use base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op::Request};
 
-/// Whether the transaction reads only single keys.
+/// Returns whether the transaction reads only single keys.
 pub(super) fn is_short(txn: &TxnRequest) -> bool {
     ranges(txn).all(|range| range.range_end.is_empty())
         && txn.compare.iter().all(|compare| compare.range_end.is_empty())
 }
 
-/// The ranges of both branches.
+/// Returns the range operations of both branches.
 pub(super) fn ranges(txn: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     txn.success.iter().chain(&txn.failure).filter_map(range)
 }

@@ -1,4 +1,4 @@
-//! Long answers as clients get them: as one message in several frames, or as several messages.
+//! Tests of large range responses, both unary (several frames) and streamed (several messages).
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use base::{
     types::Revision,
 };
 
-/// A store with this many keys, some of them long enough to fill several pages.
+/// Creates a store with `keys` keys, whose values are large enough to fill several pages.
 fn storage(keys: usize) -> Storage {
     let storage = Storage::open(Place::Memory).unwrap();
     put(&storage, keys);
@@ -70,7 +70,7 @@ fn on_the_wire(message: &impl Message) -> Vec<u8> {
     [&[0], &length[..], &message.encode_to_vec()[..]].concat()
 }
 
-/// The body that a client gets for an answer that was encoded without its missing keys.
+/// Returns the body that a client receives once the deferred keys are spliced in.
 async fn sent<T: Message>(answer: tonic::Response<T>) -> Bytes {
     let length = large_response::bytes(&answer);
     let mut encoded = axum::response::Response::new(Body::from(on_the_wire(answer.get_ref())));
@@ -164,7 +164,7 @@ async fn the_messages_of_a_stream_are_filled_and_the_last_says_the_rest() {
     }
 }
 
-/// Reads a part of the stream before something happens, and the rest after it.
+/// Writes and compacts while the stream is partly read.
 #[tokio::test]
 async fn a_stream_tells_of_one_revision_until_that_is_compacted() {
     let storage = storage(100);
@@ -184,14 +184,14 @@ async fn a_stream_tells_of_one_revision_until_that_is_compacted() {
     compact(&storage, 3);
     let error = loop {
         match messages.try_next().await {
-            Ok(message) => assert!(message.is_some(), "it has an end"),
+            Ok(message) => assert!(message.is_some(), "stream ended without an error"),
             Err(error) => break error,
         }
     };
     assert_eq!(error.message(), "etcdserver: mvcc: required revision has been compacted");
 }
 
-/// A call whose time is up, or whose client has gone, is dropped while another thread still reads.
+/// An RPC is dropped on deadline or disconnect while a blocking thread may still be reading.
 #[test]
 fn a_read_ends_when_nobody_waits_for_it() {
     let storage = storage(100);

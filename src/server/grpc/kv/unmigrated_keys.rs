@@ -1,4 +1,4 @@
-//! Reads of keys that the source keeps, where only a prefix is moved here.
+//! Reads of keys that remain in the source cluster when only a prefix is migrated.
 
 use futures::{StreamExt, stream};
 use tonic::{Response, Status};

@@ -1,10 +1,10 @@
-//! Answers the requests of a keep-alive stream in order, renewing each waiting lease only once.
+//! Serves a keep-alive stream in order, coalescing duplicate requests for the same lease.
 //!
-//! etcd's Go client repeats the request for a lease twice a second until it is answered. After a
-//! stall, a client with many leases thus sends repeats faster than they could be renewed singly,
-//! and the backlog would grow until the leases expire. So all requests that have arrived are taken
-//! as one batch, and repeats get a copy of the answer. That is linearizable: the renewal starts
-//! after the last request of its batch has arrived.
+//! etcd's Go client resends a keep-alive twice per second until it gets a response. After a stall,
+//! a client with many leases sends duplicates faster than they could be renewed individually, and
+//! the backlog would grow until the leases expire. All buffered requests therefore form one batch,
+//! in which duplicates get a copy of the response. This is linearizable, because each renewal
+//! starts after the last request of its batch has arrived.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -17,26 +17,25 @@ use tonic::Status;
 
 use base::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
-/// Renewals of one stream that are under way at once. Each takes a round trip to the leader; those
-/// under way share it.
+/// Maximum concurrent renewals per stream. Concurrent renewals share a round trip to the leader.
 const RENEWALS_IN_FLIGHT: usize = 1024;
 
-/// Requests in one batch: about as many as a stream's read-ahead queue holds.
+/// Maximum requests per batch: about the capacity of a stream's read-ahead buffer.
 const BATCH_MAX: usize = 1 << 18;
 
-/// Set when the renewal is done.
+/// Holds the response once the renewal completes.
 type Answer = Arc<OnceLock<LeaseKeepAliveResponse>>;
 
-/// The first request for a lease in its batch, and the repeats that directly follow it.
+/// The first request for a lease in a batch, and the duplicate requests that directly follow it.
 struct Renewal {
     id: i64,
     answer: Answer,
-    /// Each is the answer of this renewal or of an earlier one.
+    /// Each refers to the slot of this renewal or of an earlier one.
     repeats: Vec<Answer>,
 }
 
-/// One response for each request, in their order. `renew` is given a lease id. The stream must not
-/// be read past its first error, which is that of `requests` or of `renew`.
+/// Returns one response per request, in order. `renew` takes a lease id. The stream must not be
+/// polled after its first error, which comes from `requests` or `renew`.
 pub(super) fn responses<F>(
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
     renew: impl Fn(i64) -> F,
@@ -50,7 +49,7 @@ where
             let (renewed, Renewal { answer, repeats, .. }) = started?;
             let response = renewed.await?;
             answer.get_or_init(|| response);
-            // Read only when all earlier renewals are done.
+            // The slots are read lazily, after all earlier renewals have completed.
             let answers = std::iter::once(answer).chain(repeats);
             Ok::<_, Status>(stream::iter(answers.filter_map(|it| it.get().copied().map(Ok))))
         }
@@ -58,7 +57,7 @@ where
     batches(requests).flat_map(stream::iter).map(start).buffered(RENEWALS_IN_FLIGHT).try_flatten()
 }
 
-/// The renewals for all requests that have arrived, each time that there are some.
+/// Drains the buffered requests into a batch whenever there are any.
 fn batches(
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
 ) -> impl Stream<Item = impl Iterator<Item = Result<Renewal, Status>>> {
@@ -111,8 +110,8 @@ mod tests {
 
     use super::*;
 
-    /// Answers with the number of the renewal as the TTL. Leases with lower ids take longer, and
-    /// that with the id 0 fails.
+    /// Responds with each renewal's sequence number as its TTL. Lower lease ids take longer, and id
+    /// 0 fails.
     fn numbered(
         requests: impl Stream<Item = Result<i64, Status>> + Unpin,
     ) -> impl Stream<Item = Result<(i64, i64), String>> + Unpin {

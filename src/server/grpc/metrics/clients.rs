@@ -1,4 +1,4 @@
-//! Counts calls by the API version that their clients claim to speak.
+//! Counts RPCs by their `client-api-version` header.
 
 use std::sync::Arc;
 
@@ -9,13 +9,12 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Versions that have counters of their own. Any more are counted under `other`, since each version
-/// is kept forever.
+/// Maximum distinct versions. Further ones are counted as `other`, since series are never removed.
 const VERSIONS_MAX: usize = 32;
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Calls by the version that their clients name. Clones share the counters.
+/// RPC counters by client API version. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Clients {
     family: Family<Labels, Counter>,
@@ -54,7 +53,7 @@ impl Clients {
             None => {
                 let new = self.known(version);
                 pick(&new);
-                // Two that come at once may both be added: they share their counters.
+                // A race may add a version twice, which is harmless: both share their counters.
                 self.known.rcu(|known| {
                     let mut known = Vec::clone(known);
                     known.push(new.clone());

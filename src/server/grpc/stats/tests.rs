@@ -1,4 +1,4 @@
-//! The text for requests, which never shows a value.
+//! Tests of the request log format.
 
 use super::*;
 use base::proto::etcdserverpb::{Compare, RequestOp, request_op::Request as Asked};

@@ -1,4 +1,4 @@
-//! Refusals of authentication, in etcd's words.
+//! Status codes and messages of auth errors, identical to etcd's.
 
 use tonic::Code;
 
@@ -31,7 +31,7 @@ pub(super) fn of_rejection(rejection: Rejection) -> (Code, &'static str) {
         Rejection::AuthenticationFailed => {
             (InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        // etcd has no status for this one.
+        // etcd maps this error to no status.
         Rejection::NoPasswordUser => {
             (Unknown, "auth: authentication failed, password was given for no password user")
         }

@@ -1,4 +1,4 @@
-//! Errors of a standby: etcd has none, so the messages are our own.
+//! Status codes and messages of migration errors, which have no etcd equivalents.
 
 use tonic::Code;
 
@@ -22,7 +22,7 @@ pub(super) fn of_rejection(rejection: &Rejection) -> (Code, String) {
     (code, format!("etcdserver: {rejection}"))
 }
 
-/// The source's own answers are passed on as they are.
+/// Converts a source cluster error. A status returned by the source is passed on unchanged.
 pub(super) fn of_source(error: source_client::Error) -> (Code, String) {
     let text = match error {
         source_client::Error::Refused { code, message } => return (Code::from(code), message),

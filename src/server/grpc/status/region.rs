@@ -1,4 +1,4 @@
-//! Refusals about regions: etcd has no regions, so the messages are our own.
+//! Status codes of region errors, which have no etcd equivalents.
 
 use tonic::Code;
 

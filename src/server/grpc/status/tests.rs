@@ -1,10 +1,10 @@
-//! The table of errors.
+//! Golden test of status codes and messages.
 
 use super::*;
 use crate::node::Consistency;
 use base::types::{LeaseId, MemberId, Revision, Version};
 
-/// What clients see of each error that this server can return, one `code: text` per line.
+/// The expected statuses, one `code: message` per line.
 const GOLDEN: &str = include_str!("../../../../tests/golden/errors.txt");
 
 #[test]

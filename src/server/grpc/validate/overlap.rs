@@ -1,11 +1,12 @@
-//! Operations of one transaction that would change a key twice.
+//! Detects transactions that would modify a key twice.
 //!
-//! One revision holds one change of a key. So of all operations that can run together, no two may
-//! put the same key, and none may put a key that another one deletes. Deletes may overlap: the
-//! second finds nothing. The two branches of a nested transaction never run together.
+//! A revision holds at most one change per key. Among operations that can run together, no two may
+//! put the same key, and none may put a key that another deletes. Deletes may overlap, because the
+//! second is a no-op. The two branches of a nested transaction never run together.
 //!
-//! etcd's check overlooks a put together with an open-ended delete (`range_end` of one NUL byte),
-//! and a put in a nested transaction before a delete in a later one. Here they are refused, too.
+//! etcd's check misses two cases, which are rejected here: a put with an open-ended delete
+//! (`range_end` of one NUL byte), and a put in a nested transaction followed by a delete in a later
+//! one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,8 +69,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Adds the changes of operations that run together with these. The smaller set moves into the
-    /// larger one, or deep nesting would be quadratic.
+    /// Merges the changes of operations that run together with these, failing on overlap. Merges
+    /// the smaller set into the larger, or deep nesting would take quadratic time.
     fn join(&mut self, mut other: Changes) -> Result<(), Invalid> {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
@@ -88,7 +89,7 @@ impl Changes {
         self.puts.range::<Bytes, _>((Bound::Included(start), upper)).next().is_some()
     }
 
-    /// Adds the changes of operations that run instead of these: overlaps are fine.
+    /// Merges the changes of an alternative branch, which may overlap.
     fn or(mut self, mut other: Changes) -> Changes {
         if other.len() > self.len() {
             std::mem::swap(&mut self, &mut other);
@@ -103,10 +104,10 @@ impl Changes {
     }
 }
 
-/// The first key after the span; `None` if it has no end.
+/// The exclusive end of a span; `None` if unbounded.
 type End = Option<Bytes>;
 
-/// `None` for an empty range.
+/// Converts `range` to a half-open span, or returns `None` if it is empty.
 fn span(range: KeyRange) -> Option<(Bytes, End)> {
     match range {
         KeyRange::One(key) => {
@@ -118,7 +119,7 @@ fn span(range: KeyRange) -> Option<(Bytes, End)> {
     }
 }
 
-/// Parts of the key space. Invariant: neighbours neither overlap nor touch.
+/// A set of key spans. Invariant: spans neither overlap nor touch.
 #[derive(Default)]
 struct Spans(BTreeMap<Bytes, End>);
 
@@ -134,7 +135,7 @@ impl Spans {
         {
             start = before.clone();
         }
-        // Each span that is merged was added once, so all additions together stay `O(n log n)`.
+        // Each span is merged away at most once, so `n` additions take `O(n log n)`.
         while let Some((next, _)) = self.0.range::<Bytes, _>(&start..).next()
             && end.as_ref().is_none_or(|end| next <= end)
         {

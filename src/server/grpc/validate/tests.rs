@@ -1,4 +1,4 @@
-//! Each check of a request, and which of two faults is reported.
+//! Tests of request validation and error precedence.
 
 use super::*;
 use base::proto::{
@@ -47,7 +47,7 @@ fn a_range_needs_a_key_and_a_sort_that_exists() {
         check(range(&RangeRequest { sort_target, ..get("k") }), Some(Invalid::SortOption));
     }
     check(range(&RangeRequest { sort_order: 9, ..get("") }), Some(Invalid::EmptyKey));
-    // The store reads these as "newest" and "no limit".
+    // The store treats these as "latest" and "no limit".
     check(range(&RangeRequest { revision: -7, limit: -7, ..get("k") }), None);
 }
 
@@ -143,7 +143,7 @@ fn a_nested_transaction_gets_what_its_parent_left() {
     check(3, 1, Some(Invalid::TooManyOperations));
 }
 
-/// A transaction nested this many times.
+/// Builds a transaction nested `times` deep.
 fn nested(times: usize) -> TxnRequest {
     let innermost = TxnRequest { compare: compares(1), success: gets(1), ..Default::default() };
     (0..times).fold(innermost, |inner, _| TxnRequest {
@@ -152,8 +152,8 @@ fn nested(times: usize) -> TxnRequest {
     })
 }
 
-/// Members could not read a transaction in their log that can only be decoded without a command
-/// around it.
+/// An accepted transaction must still decode when wrapped in a command, or members could not read
+/// their log.
 #[test]
 fn what_is_let_in_comes_out_of_the_log() {
     let limits = Settings { max_txn_ops: 1000, max_request_bytes: 1 << 20, ..*LIMITS };

@@ -1,7 +1,7 @@
-//! A stream with watchers here and at the source, where only a prefix is moved here.
+//! Splits a watch stream between this cluster and the source cluster during a prefix migration.
 //!
-//! The two sides count revisions by themselves. So each watcher belongs to one, and while there are
-//! watchers of both, what a side says of its progress is told to its own watchers only.
+//! The two clusters have independent revisions. Each watcher therefore belongs to one of them, and
+//! while both have watchers, a cluster's progress notifications go only to its own.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,24 +20,25 @@ use base::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 
-/// Requests that wait to be sent to the source. A client that sends more loses its stream.
+/// Maximum requests queued for the source. Exceeding it closes the client's stream.
 const REQUESTS_MAX: usize = 1024;
 
-/// Ids are given here, since each side would begin at 0, and 0 can't be asked for.
+/// Watch ids are assigned here, because both clusters would start at 0. A request cannot name id 0.
 const FIRST_ID: i64 = 1;
 
 pub(super) struct Sides {
     passage: Passage,
     watchers: BTreeMap<i64, Side>,
     next_id: i64,
-    /// Opened for the first watcher there.
+    /// The stream to the source, opened for its first watcher.
     there: Option<(mpsc::Sender<WatchRequest>, Answers<WatchResponse>)>,
-    /// Clients take answers for those of their requests in order, so no further one is read.
+    /// A create request is pending at the source. No further requests are read meanwhile, because
+    /// clients match responses to requests by order.
     pub(super) is_creating_there: bool,
 }
 
 impl Sides {
-    /// `None` if this cluster keeps all keys.
+    /// Returns `None` if this cluster owns all keys.
     pub(super) fn of(passage: &Passage) -> Option<Box<Sides>> {
         passage.has_prefix().then(|| {
             let (passage, watchers) = (passage.clone(), BTreeMap::new());
@@ -51,10 +52,10 @@ impl Sides {
         })
     }
 
-    /// Hands a request to the sides that it concerns.
+    /// Routes a request to the clusters that it concerns.
     ///
     /// # Errors
-    /// The source can't be reached, which ends the stream.
+    /// Fails if the source is unreachable, which closes the stream.
     pub(super) async fn request(
         &mut self,
         request: RequestUnion,
@@ -89,7 +90,7 @@ impl Sides {
         if let Some((requests, _)) = &self.there {
             return requests.try_send(request).map_err(|_| Error::TooManyRequests);
         }
-        // With its first request: etcd sends no headers before it has something to say.
+        // Queue the request before opening: etcd sends no headers until its first response.
         let (requests, sent) = mpsc::channel(REQUESTS_MAX);
         requests.try_send(request).map_err(|_| Error::TooManyRequests)?;
         let answers =
@@ -98,7 +99,7 @@ impl Sides {
         Ok(())
     }
 
-    /// The side of a new watcher and its request with an id, or why it is refused.
+    /// Chooses the cluster and id of a new watcher, or returns the cancel reason.
     fn place(
         &mut self,
         mut create: WatchCreateRequest,
@@ -113,10 +114,10 @@ impl Sides {
         Ok((side, create))
     }
 
-    /// Waits for what the source says, for ever if it was asked nothing.
+    /// Returns the source's next response. Never resolves if no stream to the source is open.
     ///
     /// # Errors
-    /// Its stream has ended, or the connection was deleted.
+    /// Fails if that stream has closed or the migration was deleted.
     pub(super) async fn next_there(&mut self) -> Result<WatchResponse, Error> {
         let Some((_, answers)) = &mut self.there else { return std::future::pending().await };
         let response = tokio::select! {
@@ -129,7 +130,8 @@ impl Sides {
         Ok(response)
     }
 
-    /// The responses of one side as the client gets them.
+    /// Tracks created and cancelled watchers, and limits progress notifications to `side`'s
+    /// watchers.
     pub(super) fn pass(
         &mut self,
         side: Side,

@@ -16,29 +16,29 @@ const AUTHORITY_INDEX: usize = 1;
 /// The index of the newest entry of the dynamic table.
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
-/// Encoded bytes of an authority that is kept. A DNS name has at most 253 characters.
+/// Maximum encoded size of a valid authority. A DNS name has at most 253 characters.
 const AUTHORITY_BYTES_MAX: usize = 1024;
 
-/// The dynamic table of a client, as far as it matters here. Bit `n` describes the entry with the
-/// index `62 + n`. The server allows the default of 4,096 bytes, which hold at most 128 entries.
+/// Tracks the authority entries in a client's dynamic table. Bit `n` describes the entry at index
+/// `62 + n`. The server allows the default table size of 4,096 bytes, or at most 128 entries.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Table {
     /// Entries whose name is `:authority`.
     authorities: u128,
-    /// Those of them that were removed.
+    /// The subset of `authorities` that was removed.
     removed: u128,
 }
 
-/// What happens to a field.
+/// The change to make to a field.
 enum Edit {
     Keep,
     Remove,
-    /// The field gets this index, for itself or for its name.
+    /// Replace the index of the field or of its name.
     Reindex(usize),
 }
 
 impl Table {
-    /// Whether the block is valid and needs no change. Only then are its entries recorded.
+    /// Returns whether the block is valid and needs no change. Updates the table only if so.
     pub(super) fn accept_unchanged(&mut self, mut block: &[u8]) -> bool {
         let mut table = *self;
         while !block.is_empty() {
@@ -51,7 +51,8 @@ impl Table {
         true
     }
 
-    /// The block without invalid authorities; records its entries. `None` if it is malformed.
+    /// Returns the block without invalid authorities, or `None` if it is malformed. Updates the
+    /// table.
     pub(super) fn rewrite(&mut self, mut block: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::with_capacity(block.len());
         while !block.is_empty() {
@@ -68,9 +69,9 @@ impl Table {
         Some(output)
     }
 
-    /// Decides about a field, and records the entry that it adds, if any.
+    /// Returns the edit for `field`, and records the table entry that it adds, if any.
     fn apply(&mut self, field: &Field<'_>) -> Edit {
-        // Zero for the static table, and for an index beyond any table, which the server refuses.
+        // 0 for a static index, and for an out-of-range index, which `h2` rejects.
         let entry = (field.index.checked_sub(FIRST_DYNAMIC_INDEX))
             .and_then(|age| 1_u128.checked_shl(u32::try_from(age).ok()?))
             .unwrap_or(0);
@@ -114,7 +115,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// Bits of the first byte that belong to the index.
+    /// Returns the number of index bits in the first byte.
     fn index_bits(self) -> u32 {
         match self {
             Kind::Indexed => 7,
@@ -128,18 +129,18 @@ impl Kind {
 /// One element of a header block.
 struct Field<'a> {
     kind: Kind,
-    /// Of the field or its name; zero for a literal name. In a size update, the size.
+    /// The index of the field or its name; 0 for a literal name. For a size update, the size.
     index: usize,
     name: Option<Literal<'a>>,
     value: Option<Literal<'a>>,
-    /// All its bytes.
+    /// The complete encoding.
     encoded: &'a [u8],
-    /// Its bytes after the index.
+    /// The encoding after the index.
     strings: &'a [u8],
 }
 
 impl<'a> Field<'a> {
-    /// Takes a field off the front of a block; `None` if it is malformed.
+    /// Consumes one field from `block`. Returns `None` if it is malformed.
     fn parse(block: &mut &'a [u8]) -> Option<Field<'a>> {
         let start = *block;
         let kind = match *start.first()? {
@@ -159,7 +160,7 @@ impl<'a> Field<'a> {
     }
 }
 
-/// A string as it is encoded.
+/// An encoded string literal.
 #[derive(Clone, Copy)]
 struct Literal<'a> {
     bytes: &'a [u8],
@@ -177,7 +178,7 @@ impl<'a> Literal<'a> {
         self.bytes == if self.is_huffman { huffman::AUTHORITY_NAME } else { b":authority" }
     }
 
-    /// Judged by the parser that `h2` uses.
+    /// Validates with the same parser as `h2`.
     fn is_valid_authority(self) -> bool {
         let is_valid = |text: &[u8]| Authority::try_from(text).is_ok();
         if self.bytes.len() > AUTHORITY_BYTES_MAX {
@@ -190,8 +191,7 @@ impl<'a> Literal<'a> {
     }
 }
 
-/// Takes an integer that begins in the low `bits` bits of a byte. Like `h2`, it reads at most
-/// five bytes.
+/// Consumes an integer with a prefix of `bits` bits. Like `h2`, reads at most 5 bytes.
 fn integer(block: &mut &[u8], bits: u32) -> Option<usize> {
     let prefix_max = (1 << bits) - 1;
     let mut number = usize::from(*block.split_off_first()?) & prefix_max;

@@ -1,11 +1,10 @@
 //! HPACK's Huffman code (RFC 7541, appendix B), for the characters that an authority may contain.
 
-/// `:authority`, encoded. A text has only one encoding.
+/// The Huffman encoding of `:authority`. Encodings are unique, so it can be compared directly.
 pub(super) const AUTHORITY_NAME: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 
-/// The characters by the length of their codes, from 1 to 13 bits; no longer code stands for a
-/// character of an authority. The code is canonical: codes of one length are consecutive numbers,
-/// which continue where the shorter ones end.
+/// The symbols by code length, from 1 to 13 bits; no authority character has a longer code. The
+/// code is canonical: codes of one length are consecutive, and continue where the shorter ones end.
 const CHARACTERS: [&[u8]; 13] = [
     b"",
     b"",
@@ -22,10 +21,10 @@ const CHARACTERS: [&[u8]; 13] = [
     b"\0$@[]~",
 ];
 
-/// The text; `None` if it has any other character, or is not padded correctly.
+/// Decodes a string. Returns `None` on a longer code or invalid padding.
 pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(encoded.len() * 2);
-    // The bits read of the current code, their number, and the first code of that length.
+    // The current code so far, its length in bits, and the first code of that length.
     let (mut code, mut length, mut first) = (0_usize, 0, 0);
     for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         let characters = CHARACTERS.get(length)?;

@@ -1,4 +1,4 @@
-//! The filter byte by byte. `tests/processes/gateway/authority.rs` sends requests to a member.
+//! Byte-level tests of the filter. End-to-end tests are in `tests/processes/gateway/authority.rs`.
 
 use super::*;
 
@@ -10,13 +10,13 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
     [&bytes, payload].concat()
 }
 
-/// A connection with a request for each header block.
+/// Builds the bytes of a connection with one request per header block.
 fn connection(blocks: &[&[u8]]) -> Vec<u8> {
     let request = |block: &&[u8]| [frame(HEADERS, END_HEADERS, block), frame(DATA, 1, &[1; 20])];
     [PREFACE.to_vec(), blocks.iter().flat_map(request).flatten().collect()].concat()
 }
 
-/// The output for input that arrives in pieces of this size.
+/// Filters `input` in chunks of `size` bytes and returns the output.
 fn filtered(input: &[u8], size: usize) -> Vec<u8> {
     let (mut requests, mut output) = (Requests::default(), Vec::new());
     for piece in input.chunks(size) {
@@ -34,7 +34,7 @@ fn filtered(input: &[u8], size: usize) -> Vec<u8> {
 #[track_caller]
 fn check(input: &[u8], expected: &[u8]) {
     for size in (1..40).chain([input.len()]) {
-        assert_eq!(filtered(input, size), expected, "pieces of {size}");
+        assert_eq!(filtered(input, size), expected, "chunks of {size}");
     }
 }
 
@@ -75,7 +75,7 @@ fn references_follow_the_entries_that_remain() {
     // The name of the removed entry, with a valid and an invalid value.
     then(b"\x7f\x00\x01h\xbe", b"\x41\x01h\xbe");
     then(b"\x7f\x00\x01?\xbe\xbf", b"\xbe");
-    // Table sizes of 1, 63 and 64 are no indexes.
+    // Table size updates (1, 63 and 64) are not treated as indexes.
     then(b"\x21\x3f\x20\x3f\x21", b"\x21\x3f\x20\x3f\x21");
 }
 

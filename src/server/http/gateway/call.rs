@@ -1,4 +1,4 @@
-//! One call of the services in this process.
+//! Executes one gateway request as an in-process RPC.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::grpc::for_gateway;
 
-/// The timeout of calls that set none.
+/// The default and maximum timeout.
 const FOREVER: Duration = Duration::from_hours(24 * 365);
 
 pub(super) struct Call {
@@ -71,7 +71,7 @@ impl Call {
         Ok(streamed(in_time(deadline, answer).await, &method.response, deadline).await)
     }
 
-    /// The client may go on sending while answers come; an invalid request ends the sending.
+    /// Runs a bidirectional stream. An invalid request half-closes it.
     pub(super) async fn both_ways(
         self,
         gateway: &Gateway,
@@ -108,7 +108,7 @@ impl Call {
 
 impl Gateway {
     fn client(&self) -> Grpc<axum::Router> {
-        // The services may answer with messages of any size.
+        // Responses have no size limit.
         Grpc::new(self.grpc.clone()).max_decoding_message_size(usize::MAX)
     }
 }
@@ -124,7 +124,7 @@ async fn in_time<T>(
     Ok(timeout_at(deadline, answer).await.map_err(|_| too_late())??)
 }
 
-/// An empty body stands for an empty message.
+/// Converts a JSON body to protobuf. An empty body is an empty message.
 fn read(method: &Method, body: &[u8]) -> Result<Bytes, Failure> {
     if body.trim_ascii().is_empty() {
         return Ok(Bytes::new());
@@ -133,7 +133,7 @@ fn read(method: &Method, body: &[u8]) -> Result<Bytes, Failure> {
     Ok(message.map_err(|text| Failure::new(Code::InvalidArgument, text))?.into())
 }
 
-/// The messages of a body, up to the first malformed one.
+/// Parses a stream of JSON requests, stopping at the first malformed one.
 fn requests(
     body: Body,
     method: Arc<Method>,
@@ -151,7 +151,7 @@ fn requests(
                 return match json::read(&reading.method.request, &object) {
                     Ok(message) => Some((Bytes::from(message), reading)),
                     Err(error) => {
-                        tracing::debug!(error, "a stream to the gateway sends no request");
+                        tracing::debug!(error, "failed to parse gateway stream request");
                         None
                     }
                 };
@@ -167,9 +167,9 @@ fn requests(
     })
 }
 
-/// The page of a stream: a line for each message, and one for the error that ends it.
+/// Builds a streaming response: one line per message, and a last line for any error.
 ///
-/// As in etcd, it begins with the first message, or its status says why there is none.
+/// As in etcd, the headers wait for the first message, so that an early error sets the HTTP status.
 async fn streamed(
     answer: Result<tonic::Response<Streaming<Bytes>>, Failure>,
     kind: &MessageDescriptor,
@@ -193,14 +193,14 @@ async fn streamed(
     response
 }
 
-/// The page of a stream that fails before its first message.
+/// Builds the response for a stream that fails before its first message.
 fn failed(failure: &Failure) -> Response {
     let mut response = page(Body::from(failure.line()));
     *response.status_mut() = failure.status();
     response
 }
 
-/// Ends after the first error.
+/// Converts messages to JSON lines, stopping after the first error.
 fn lines(
     messages: Streaming<Bytes>,
     kind: MessageDescriptor,
@@ -229,14 +229,14 @@ fn line(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Failure> {
 
 fn written(kind: &MessageDescriptor, message: Bytes) -> Result<Json, Failure> {
     let json = Json::of(kind, message);
-    json.ok_or_else(|| Failure::new(Code::Internal, "the answer is malformed"))
+    json.ok_or_else(|| Failure::new(Code::Internal, "failed to decode response"))
 }
 
 fn to_json(of: &impl Serialize) -> Result<Vec<u8>, Failure> {
     serde_json::to_vec(of).map_err(|error| Failure::new(Code::Internal, error.to_string()))
 }
 
-/// Passes messages on as they are on the wire, in both directions.
+/// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy)]
 struct Raw;
 

@@ -1,4 +1,4 @@
-//! Errors as a client of the JSON gateway sees them.
+//! JSON gateway errors, in grpc-gateway's format.
 
 use axum::{
     http::{HeaderValue, StatusCode, header},
@@ -7,7 +7,7 @@ use axum::{
 use serde::Serialize;
 use tonic::{Code, Status};
 
-/// The status of a call, or of a request that never became one.
+/// The status of a failed RPC, or of a request that was rejected before it became one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Failure {
     #[serde(serialize_with = "number")]
@@ -25,7 +25,7 @@ impl Failure {
         Failure { code, message: message.into() }
     }
 
-    /// The error as a whole page.
+    /// Renders the error as a complete response.
     pub(super) fn page(&self) -> Response {
         let mut response = (self.status(), json(self)).into_response();
         let headers = response.headers_mut();
@@ -38,7 +38,7 @@ impl Failure {
         response
     }
 
-    /// The error as the last line of a stream.
+    /// Renders the error as the last line of a stream.
     pub(super) fn line(&self) -> Vec<u8> {
         #[derive(Serialize)]
         struct Line<'a> {
@@ -49,12 +49,12 @@ impl Failure {
         line
     }
 
-    /// The HTTP status to which grpc-gateway translates the gRPC code.
+    /// Returns the HTTP status that grpc-gateway uses for the gRPC code.
     pub(super) fn status(&self) -> StatusCode {
         match self.code {
             Code::Ok => StatusCode::OK,
-            // nginx's status for a client that has gone away.
-            Code::Cancelled => StatusCode::from_u16(499).expect("it is in range"),
+            // nginx's "client closed request".
+            Code::Cancelled => StatusCode::from_u16(499).expect("499 is a valid status"),
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
                 StatusCode::BAD_REQUEST
             }
@@ -78,7 +78,7 @@ impl From<Status> for Failure {
 }
 
 fn json(of: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(of).expect("a number and a text become JSON")
+    serde_json::to_vec(of).expect("serialization cannot fail")
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
-//! Messages as JSON and back, by the rules of protojson with the options that etcd sets: fields
-//! have their names from the `.proto` file, defaults are left out, unknown fields are ignored.
+//! Converts between JSON and protobuf as Go's protojson does with etcd's options: original field
+//! names, defaults omitted, unknown fields ignored.
+//!
+//! `prost-reflect` does the conversion. Syntax errors and stream splitting are hand-written, to
+//! behave exactly as Go's `encoding/json` does.
 
 use bytes::BytesMut;
 use prost_reflect::{
@@ -10,12 +13,12 @@ use serde_json::error::Category;
 
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
-/// Reads the first JSON value as a message of this kind, and returns its wire format.
+/// Parses the first JSON value as a message of type `desc`, and returns its protobuf encoding.
 ///
-/// An error is a text for the client. Texts about fields begin like protojson's, and continue in
-/// our own words: protojson's differ from build to build on purpose.
+/// The error is a message for the client. Field errors share only their prefix with protojson's,
+/// whose wording deliberately varies between builds.
 pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, String> {
-    // The syntax of the whole value is checked before the meaning of any field.
+    // Syntax errors anywhere in the value take precedence over field errors.
     let mut value = serde_json::Deserializer::from_slice(json);
     IgnoredAny::deserialize(&mut value).map_err(|error| bad_syntax(&error, json))?;
     let mut value = serde_json::Deserializer::from_slice(json);
@@ -24,7 +27,7 @@ pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, Str
         .map_err(|error| format!("proto: {error}"))
 }
 
-/// In the words of Go's JSON scanner.
+/// Formats a syntax error as Go's JSON scanner does.
 fn bad_syntax(error: &serde_json::Error, json: &[u8]) -> String {
     if error.classify() == Category::Eof {
         return "unexpected EOF".to_owned();
@@ -52,18 +55,18 @@ fn quoted(character: char) -> String {
     }
 }
 
-/// The character that an error is about.
+/// Returns the character at the error's position.
 fn character(error: &serde_json::Error, json: &[u8]) -> Option<char> {
     let line = json.split(|byte| *byte == b'\n').nth(error.line().checked_sub(1)?)?;
     let byte = line.get(error.column().checked_sub(1)?)?;
     Some(char::from(*byte))
 }
 
-/// A message from the wire that is serialized as JSON.
+/// A decoded message that serializes as JSON.
 pub(super) struct Json(DynamicMessage);
 
 impl Json {
-    /// `None` for bytes that are not such a message, which would be our bug.
+    /// Returns `None` if `message` does not match `desc`, which indicates a bug.
     pub(super) fn of(kind: &MessageDescriptor, message: bytes::Bytes) -> Option<Json> {
         DynamicMessage::decode(kind.clone(), message).ok().map(Json)
     }
@@ -79,7 +82,7 @@ impl Serialize for Json {
     }
 }
 
-/// Splits a stream of bytes into the JSON objects that it holds, whatever stands between them.
+/// Splits a byte stream into consecutive JSON objects.
 #[derive(Default)]
 pub(super) struct Objects {
     buffer: BytesMut,
@@ -95,12 +98,12 @@ impl Objects {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Bytes that wait for the end of their object.
+    /// Returns the number of buffered bytes.
     pub(super) fn waiting(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The next complete object, or the rest of the stream if it cannot become one.
+    /// Returns the next complete object, or the whole buffer if it cannot start an object.
     pub(super) fn next(&mut self) -> Option<Vec<u8>> {
         while let Some(byte) = self.buffer.get(self.seen) {
             self.seen += 1;

@@ -1,4 +1,4 @@
-//! HTTP headers as metadata of a call, and back.
+//! Maps between HTTP headers and gRPC metadata. Hand-written to follow grpc-gateway's rules.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::error::Failure;
 /// Prefix of headers that hold metadata, in both directions.
 const METADATA: &str = "grpc-metadata-";
 
-/// Prefix of metadata that are standard HTTP headers.
+/// Prefix of the metadata keys that carry standard HTTP headers.
 const PERMANENT: &str = "grpcgateway-";
 
-/// Headers that are passed to a call with the prefix [`PERMANENT`].
+/// Headers that are forwarded with the prefix [`PERMANENT`].
 const PERMANENT_HEADERS: &[&str] = &[
     "accept",
     "accept-charset",
@@ -42,7 +42,7 @@ const PERMANENT_HEADERS: &[&str] = &[
     "warning",
 ];
 
-/// Reserved for gRPC itself: no client can set them.
+/// Keys reserved by gRPC, which clients cannot set.
 const RESERVED: &[&str] = &[
     "connection",
     "content-type",
@@ -61,7 +61,7 @@ const RESERVED: &[&str] = &[
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The metadata that a call gets from its HTTP request.
+/// Builds the metadata of an RPC from the HTTP request headers.
 pub(super) fn of_request(headers: &HeaderMap) -> Result<MetadataMap, Failure> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -74,7 +74,7 @@ pub(super) fn of_request(headers: &HeaderMap) -> Result<MetadataMap, Failure> {
             None if permanent => format!("{PERMANENT}{name}"),
             Some(_) | None => continue,
         };
-        // Without its prefix, a header's name may be invalid.
+        // Stripping the prefix may leave an invalid name.
         let Ok(told) = HeaderName::try_from(told) else { continue };
         if told.as_str().ends_with("-bin") {
             check_base64(name, value)?;
@@ -107,7 +107,7 @@ fn check_base64(name: &HeaderName, value: &HeaderValue) -> Result<(), Failure> {
     }
 }
 
-/// The call's timeout, if the client sets one.
+/// Returns the client's `grpc-timeout`, if it is set and non-zero.
 pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
     let Some(value) = headers.get("grpc-timeout").filter(|value| !value.is_empty()) else {
         return Ok(None);
@@ -119,7 +119,7 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Failure> 
     Ok(Some(parsed).filter(|timeout| !timeout.is_zero()))
 }
 
-/// A whole number and a unit.
+/// Parses an integer followed by a unit letter.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let nanos: u64 = match unit {
@@ -135,10 +135,10 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     Some(Duration::from_nanos(number.saturating_mul(nanos)))
 }
 
-/// Copies the metadata of an answer into the response's headers.
+/// Copies response metadata into the HTTP response headers.
 pub(super) fn to_response(metadata: &MetadataMap, headers: &mut HeaderMap) {
     for (name, value) in metadata.as_ref() {
-        // tonic mixes the trailers of an answer with its initial metadata.
+        // tonic merges the trailers into the initial metadata.
         if RESERVED.contains(&name.as_str()) && *name != header::CONTENT_TYPE {
             continue;
         }

@@ -1,4 +1,4 @@
-//! The method of the client API that belongs to each path of the JSON gateway.
+//! Maps JSON gateway paths to gRPC methods.
 
 /// Path, service, method; in the order of etcd's `rpc.proto`, `v3lock.proto` and
 /// `v3election.proto`. All of them take POST.

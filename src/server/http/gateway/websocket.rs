@@ -1,5 +1,6 @@
-//! A call over a WebSocket, for browsers that cannot read an answer while they send: each message
-//! is a piece of the request, and each line of the answer is a message.
+//! Gateway RPCs over WebSocket, for browsers, which cannot read a response while still sending.
+//! Each incoming message is a chunk of the request body, and each response line is sent as a
+//! message.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -19,10 +20,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Gateway, Messages};
 
-/// Messages that may be read before the call takes them; the next one waits in the socket.
+/// Messages read ahead of the RPC. Further messages stay in the socket.
 const AHEAD_MAX: usize = 1;
 
-/// Headers of the upgrade request that are passed on to the call.
+/// Headers of the upgrade request that are forwarded to the RPC.
 const FORWARDED: [HeaderName; 2] = [header::ORIGIN, header::REFERER];
 
 pub(super) fn is_asked(headers: &HeaderMap) -> bool {
@@ -46,7 +47,7 @@ pub(super) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response 
     *call.extensions_mut() = parts.extensions;
     *call.method_mut() = Verb::POST;
     *call.headers_mut() = forwarded(&parts.headers);
-    // Browsers can set no header except the protocol, so it carries the token.
+    // The subprotocol carries the token, because it is the only header that browsers can set.
     upgrade
         .protocols(["Bearer"])
         .max_message_size(gateway.json_bytes_max)
@@ -68,7 +69,7 @@ fn forwarded(headers: &HeaderMap) -> HeaderMap {
     forwarded
 }
 
-/// The token after `Bearer,` in the name of the protocol.
+/// Returns the token that follows `Bearer,` in the subprotocol header.
 fn protocol(headers: &HeaderMap) -> Option<&str> {
     let protocol = headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
     Some(protocol.split_once("Bearer,")?.1.trim_matches(' '))
@@ -80,7 +81,7 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
     pairs.find(|(name, _)| name.trim() == "token").map(|(_, value)| value.trim())
 }
 
-/// Ends when the answer ends, or when the client goes away.
+/// Relays messages until the response ends or the client disconnects.
 async fn converse(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     let (mut to, mut from) = socket.split();
     let (pieces, taken) = mpsc::channel(AHEAD_MAX);
@@ -99,12 +100,12 @@ async fn converse(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
                 return;
             }
         }
-        // If the client has gone away, the socket need not be closed.
+        // The client may have disconnected already.
         let _ = to.close().await;
     };
     let listening = async {
         while let Some(piece) = next(&mut from).await {
-            // Messages after the end of the call are ignored.
+            // Messages that arrive after the RPC has ended are ignored.
             let _ = pieces.send(piece).await;
         }
     };
@@ -114,7 +115,7 @@ async fn converse(gateway: Arc<Gateway>, mut call: Request, socket: WebSocket) {
     }
 }
 
-/// `None` once the client has gone away.
+/// Returns the next request line, or `None` once the client has disconnected.
 async fn next(from: &mut SplitStream<WebSocket>) -> Option<Bytes> {
     loop {
         let piece = match from.next().await?.ok()? {

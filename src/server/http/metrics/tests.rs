@@ -1,4 +1,4 @@
-//! Names and values of metrics.
+//! Tests of metric names and values.
 
 use axum::http::HeaderValue;
 
@@ -116,7 +116,7 @@ async fn a_leader_found_is_a_leader_change_and_a_leader_lost_is_none() {
             tokio::task::yield_now().await;
         }
     };
-    // Polled in this order each time, unlike by tokio, so that no change is overtaken by the next.
+    // Unlike `tokio::join!`, this polls in a fixed order, so the counter sees every change.
     futures::join!(counting, announcing);
     assert_eq!(metrics.leader_changes.get(), 4);
 }

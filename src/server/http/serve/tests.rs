@@ -1,4 +1,4 @@
-//! One port that serves everything, over real sockets.
+//! Tests of the client listener over real sockets.
 
 use std::{net::SocketAddr, path::Path};
 
@@ -19,14 +19,14 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use super::*;
 
-/// A server with pages and one gRPC service, on a port that the system chose.
+/// A server with HTTP routes and one gRPC service, on an ephemeral port.
 struct Running {
     address: SocketAddr,
     shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
-/// Notified when the page `/slow` is requested, which only one test does.
+/// Notified when `/slow` is requested. Only one test uses it.
 static SLOW_BEGAN: Notify = Notify::const_new();
 
 fn router() -> Router {
@@ -42,7 +42,7 @@ fn router() -> Router {
         .route("/slow", slow)
 }
 
-/// The client's name, as the connection passes it on.
+/// Echoes the common name that the connection attached to the request.
 async fn name(client: Option<axum::Extension<CommonName>>) -> String {
     client.map_or("nobody".to_owned(), |client| format!("the client {:?}", client.0.0))
 }
@@ -64,7 +64,7 @@ async fn start_with(fronts: Fronts, places: Places) -> Running {
     Running { address, shutdown, task: tokio::spawn(serving) }
 }
 
-/// Settings for a server, and the certificate that its clients trust.
+/// Returns a server TLS config and the certificate that its clients must trust.
 fn certificates() -> (TlsSource, rcgen::Certificate) {
     let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(signed.signing_key.serialize_der()).unwrap();
@@ -101,7 +101,7 @@ async fn connect_tls(
     TlsConnector::from(Arc::new(config)).connect(name, socket).await.unwrap()
 }
 
-/// Sends one HTTP/1.1 request, and returns everything that comes back.
+/// Sends one HTTP/1.1 request and returns the raw response.
 async fn get(mut socket: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
@@ -123,7 +123,7 @@ fn check_page(answer: &str) {
     assert!(answer.ends_with("\r\n\r\na page"), "{answer}");
 }
 
-/// Settings for a server that requires certificates, and for a client with one of this name.
+/// Returns mutual TLS configs for a server, and for a client with common name `name`.
 fn mutual(name: Option<&str>) -> (TlsSource, rustls::ClientConfig) {
     let key = || rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
@@ -260,7 +260,7 @@ async fn a_stop_lets_a_request_finish_and_closes_idle_connections() {
     SLOW_BEGAN.notified().await;
     server.shutdown.cancel();
     assert!(answer.await.unwrap().ends_with("slow"));
-    timeout(FINISH_MAX / 2, server.task).await.expect("nothing is left to wait for").unwrap();
+    timeout(FINISH_MAX / 2, server.task).await.expect("shutdown was delayed").unwrap();
     drop(idle);
     assert!(TcpStream::connect(server.address).await.is_err());
 }
@@ -292,7 +292,7 @@ async fn a_silent_crowd_keeps_nobody_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_for_a_place_and_a_page_does_not() {
-    // Half of these places are for calls.
+    // Half of these slots may make RPCs.
     let server = start_with(router().into(), Places::new(6)).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).unwrap();
     let client = async || HealthClient::new(endpoint.connect().await.unwrap());
@@ -306,7 +306,7 @@ async fn a_call_waits_for_a_place_and_a_page_does_not() {
     assert!(timeout(Duration::from_hours(1), &mut waiting).await.is_err());
     check_page(&get(TcpStream::connect(server.address).await.unwrap(), "/page").await);
     check_grpc(endpoint.connect().await.unwrap()).await;
-    assert!(callers[0].watch(asked()).await.is_ok(), "who has a place keeps it");
+    assert!(callers[0].watch(asked()).await.is_ok(), "connection lost its permit");
     drop(callers);
     assert!(waiting.await.is_ok());
 }
@@ -322,7 +322,7 @@ async fn a_connection_may_be_idle_for_as_long_as_it_likes() {
     }
 }
 
-/// Reads up to these bytes, or to the end.
+/// Reads until the response ends with `last`, or until EOF.
 async fn read_until(socket: &mut TcpStream, last: &[u8]) -> String {
     let mut answer = Vec::new();
     while !answer.ends_with(last) && socket.read_buf(&mut answer).await.unwrap() > 0 {}
@@ -364,8 +364,8 @@ async fn one_port_may_serve_with_tls_and_without() {
 async fn a_request_may_name_the_host_with_its_scheme() {
     let server = start(None).await;
     let mut socket = TcpStream::connect(server.address).await.unwrap();
-    // Empty settings; then `GET`, `http`, the path and the authority, in one frame that ends both
-    // the headers and the request.
+    // An empty SETTINGS frame, then one HEADERS frame (END_HEADERS, END_STREAM) with `GET`, `http`,
+    // the path and the authority.
     let request = [
         &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x19\x01\x05\0\0\0\x01"[..],
         b"\x82\x86\x04\x05/page\x01\x0ehttp://host:99",
@@ -382,8 +382,8 @@ async fn a_client_that_is_far_ahead_with_small_messages_keeps_its_connection() {
     });
     let server = start_with(router().route("/wait", unread).into(), Places::new(100)).await;
     let mut socket = TcpStream::connect(server.address).await.unwrap();
-    // Empty settings, and a `POST` whose body is never read: 9,000 frames of seven bytes, which
-    // the initial window allows. Then a `GET` on the next stream.
+    // An empty SETTINGS frame, and a `POST` whose body is never read: 9,000 frames of 7 bytes,
+    // within the initial window. Then a `GET` on the next stream.
     let sent = [
         &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"[..],
         b"\0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x04\x05/wait\x01\x01x",

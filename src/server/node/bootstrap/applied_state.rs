@@ -1,4 +1,4 @@
-//! What the apply thread keeps up to date for the rest of the member.
+//! In-memory copies of applied state, which the apply thread keeps up to date.
 
 use std::sync::{Arc, OnceLock};
 
@@ -20,7 +20,7 @@ use crate::{
 };
 use base::{proto::throughput::BudgetsSet, region::Account, sync::watch};
 
-/// What the apply thread keeps up to date about users.
+/// The in-memory auth state: tokens and cached permissions.
 pub(crate) struct Authority {
     pub(crate) tokens: Tokens,
     pub(crate) in_force: InForce,
@@ -33,7 +33,7 @@ impl Authority {
     }
 }
 
-/// What the apply thread tells.
+/// Subscriptions to the state that the apply thread publishes.
 pub(crate) struct Told {
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) account: watch::Receiver<Option<Arc<Account>>>,
@@ -46,7 +46,7 @@ pub(crate) struct Told {
 }
 
 impl Told {
-    /// As the store has it now, with the announcer of its changes.
+    /// Loads the current state from the store, and returns it with the notifier that updates it.
     pub(crate) fn new(
         options: &Options,
         storage: &Storage,

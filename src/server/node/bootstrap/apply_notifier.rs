@@ -1,4 +1,4 @@
-//! What the apply thread tells the rest of a member, in the order of the log.
+//! Publishes the results of the apply thread to the rest of the member, in log order.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,7 +21,7 @@ use crate::{
 };
 use base::{proto::throughput::BudgetsSet, region::Account, sync::watch, types::Identity};
 
-/// Tells the parts of a member what the apply thread has done.
+/// Notifies the member's components of applied entries and installed snapshots.
 pub(crate) struct Announcer {
     pub(crate) identity: Identity,
     pub(crate) storage: Storage,
@@ -32,7 +32,7 @@ pub(crate) struct Announcer {
     pub(crate) connections: watch::Sender<Arc<Connections>>,
     pub(crate) budgets: watch::Sender<Arc<BudgetsSet>>,
     pub(crate) compactions: Compactions,
-    /// Set once Raft runs; nothing is kept before.
+    /// Set once Raft is running. No lease timers exist before that.
     pub(crate) keeper: Arc<OnceLock<LeaseKeeper>>,
     pub(crate) tokens: Tokens,
 }
@@ -71,7 +71,7 @@ impl Announcer {
         if let Some(keeper) = self.keeper.get() {
             for outcome in &outcomes {
                 keeper.applied(&outcome.applied.leases, Instant::now());
-                // A leader's first entry: all that its predecessors committed has been applied.
+                // Applying a leader's first entry means all earlier commits are applied too.
                 let first = matches!(outcome.content, Content::Blank);
                 if first && outcome.id.node == self.identity.member.0 {
                     self.take_over(keeper, outcome.id.term);
@@ -96,17 +96,17 @@ impl Announcer {
     fn take_over(&self, keeper: &LeaseKeeper, term: u64) {
         match View::new(self.storage.snapshot()).and_then(|view| Ok(view.leases()?)) {
             Ok(leases) => keeper.take_over(term, leases, Instant::now()),
-            // Without its timers this leader revokes nothing: safe, and worth a word.
-            Err(error) => error!(%error, "could not read the leases on becoming leader"),
+            // Without timers this leader expires no leases, which is safe but must be logged.
+            Err(error) => error!(%error, "failed to read leases on becoming leader"),
         }
     }
 
-    /// Timers stand still while a source keeps the time of leases. They begin anew before anybody
-    /// hears that this cluster keeps it.
+    /// Publishes the migration state. Lease timers are paused while a source cluster owns the
+    /// leases, and must restart before this cluster is published as their owner.
     fn refresh_connections(&self) {
         let now = match Connections::read(&self.storage.snapshot()) {
             Ok(now) => now,
-            Err(error) => return error!(%error, "could not read the connected clusters"),
+            Err(error) => return error!(%error, "failed to read migration state"),
         };
         if now.standby.version != self.connections.borrow().standby.version
             && now.standby.stage().takes_writes()
@@ -121,32 +121,32 @@ impl Announcer {
     fn refresh_budgets(&self) {
         match rate_limit::read(&self.storage.snapshot()) {
             Ok(budgets) => drop(self.budgets.send_replace(Arc::new(budgets))),
-            Err(error) => error!(%error, "could not read the budgets"),
+            Err(error) => error!(%error, "failed to read rate limits"),
         }
     }
 
     fn refresh_floor(&self) {
         match Head::read(&self.storage.snapshot()) {
             Ok(head) => self.compactions.replaced(head.floor),
-            Err(error) => error!(%error, "could not read the compaction floor"),
+            Err(error) => error!(%error, "failed to read compact revision"),
         }
     }
 
     fn refresh_alarms(&self) {
         match Alarms::read(&self.storage.snapshot()) {
             Ok(alarms) => drop(self.alarms.send_replace(Arc::new(alarms))),
-            Err(error) => error!(%error, "could not read the alarms"),
+            Err(error) => error!(%error, "failed to read alarms"),
         }
     }
 
     fn refresh_members(&self) {
         match Members::read(&self.storage.snapshot()) {
             Ok(members) => drop(self.members.send_replace(Arc::new(members))),
-            Err(error) => error!(%error, "could not read the membership list"),
+            Err(error) => error!(%error, "failed to read membership list"),
         }
         match region_policy::read(&self.storage.snapshot()) {
             Ok(account) => drop(self.account.send_replace(account.map(Arc::new))),
-            Err(error) => error!(%error, "could not read the account of regions"),
+            Err(error) => error!(%error, "failed to read region policy"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The log's files with a clock: how long the disk takes is what etcd's dashboards look at first.
+//! Write and fsync latency metrics for the Raft log, the main disk signals on etcd dashboards.
 
 use std::{io, path::Path, sync::Arc, time::Instant};
 
@@ -7,7 +7,7 @@ use base::{
     telemetry::METERS,
 };
 
-/// Files whose writes and syncs are timed.
+/// A file system wrapper that times writes and syncs.
 pub(crate) struct MeteredFiles(pub(crate) Arc<dyn Files>);
 
 struct MeteredFile(Arc<dyn File>);

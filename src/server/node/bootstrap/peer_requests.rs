@@ -1,4 +1,4 @@
-//! Answering what members ask of the leader, over the wire or in this very process.
+//! Handles peer requests, whether they arrive over the network or from this process.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,18 +34,18 @@ use base::{
     types::{LeaseId, MemberId, TraceContext},
 };
 
-/// Entries that may be committed and not yet applied before new proposals wait.
+/// Maximum number of committed but unapplied entries before new proposals must wait.
 const APPLY_GAP_MAX: u64 = 5000;
 
-/// How long they wait before they are refused, which etcd does at once. Shorter than a request may
-/// take, so that its client learns that it has had no effect.
+/// Time that proposals wait for apply to catch up before being rejected; etcd rejects them
+/// immediately. Shorter than the request timeout, so the client learns that nothing was written.
 const APPLY_GAP_PATIENCE: Duration = Duration::from_secs(4);
 
-/// Bytes of commands that the leader has in hand, from all members. Bounds what the log holds in
-/// memory while its disk is slow; two members' worth of what one may have under way.
+/// Maximum command bytes in flight at the leader, from all members: twice the per-member limit.
+/// Bounds the log's memory use while its disk is slow.
 const BYTES_PROPOSED_MAX: usize = 128 << 20;
 
-/// What the leader knows and can do. Clones share it.
+/// Dispatches each peer request to the responsible component. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Answers {
     raft: Raft,
@@ -90,7 +90,7 @@ impl Answers {
         }
     }
 
-    /// For questions that this member has for itself.
+    /// Returns a handler for the requests that this member sends to itself.
     pub(crate) fn to_itself(&self) -> OwnAnswer {
         let answers = self.clone();
         Arc::new(move |from, request| {
@@ -154,7 +154,7 @@ impl Answers {
                 Reply::Addresses(address_lookup::answer(&self.raft, asked))
             }
             Request::Versions(asked) => Reply::Versions(self.programs.own(asked).await),
-            // A member that can't read its store has nothing that a cluster could go on with.
+            // A member with an unreadable store reports an empty log: it cannot seed a recovery.
             Request::Log(_) => Reply::Log(self.survivors.log().unwrap_or_default()),
             Request::Usage(asked) => Reply::Usage(self.ledger.usage(asked)),
             Request::Care(asked) => Reply::Care(self.reception.answer(from, *asked).await.into()),
@@ -162,13 +162,13 @@ impl Answers {
         }
     }
 
-    /// `None` unless this member leads.
+    /// Returns the lease ids in order of expiry, or `None` if this member is not the leader.
     async fn lease_order(&self) -> Option<Reply> {
         let ids = self.keeper.by_deadline().await?.into_iter().map(LeaseId::get).collect();
         Some(Reply::LeaseOrder(LeaseOrderReply { ids }))
     }
 
-    /// `None` unless this member leads.
+    /// Returns the leader's view of the members, or `None` if this member is not the leader.
     fn members_seen(&self) -> Option<MembersSeenReply> {
         Some(MembersSeenReply {
             members: self.placement.members_seen()?,
@@ -185,8 +185,8 @@ impl Answers {
         tell(self.raft.propose(propose.commands, traces(&propose.traces)).await)
     }
 
-    /// Refuses all commands unless this member leads in the term that the asking one believes, they
-    /// come by the newest way, and the asking member needs no snapshot.
+    /// Proposes with fencing. Rejects the whole batch unless this member leads the requested term,
+    /// the connection epoch is the latest, and the sender needs no snapshot.
     async fn propose_once(&self, from: MemberId, ask: ProposeOnce) -> ProposeReply {
         if !keeps_up(self.raft.applied(), self.raft.committed_index()).await {
             return ProposeReply { overloaded: true, ..Default::default() };
@@ -207,8 +207,8 @@ impl Answers {
         tell(fates.await)
     }
 
-    /// Waits until there is room for these commands. The proposing member has its own time limit,
-    /// and its own bound on what it has under way.
+    /// Waits for in-flight capacity for these commands. The wait needs no bound here, because the
+    /// proposing member has its own timeout and in-flight limit.
     async fn admit(&self, propose: &Propose) -> Option<SemaphorePermit<'_>> {
         let bytes: usize = propose.commands.iter().map(Bytes::len).sum();
         let bytes = u32::try_from(bytes.min(BYTES_PROPOSED_MAX)).unwrap_or(u32::MAX);
@@ -227,20 +227,20 @@ impl Answers {
     }
 }
 
-/// Waits while the leader is far behind with applying; whether that has ended in time. Other
-/// members answer their clients as they apply, so nothing else slows those down.
+/// Waits while apply lags far behind commit, and returns whether it caught up in time. Followers
+/// respond to clients as they apply, so this is the only backpressure on those clients.
 async fn keeps_up(applied: &Applied, committed: u64) -> bool {
     let near = committed.saturating_sub(APPLY_GAP_MAX);
     applied.index() >= near
         || matches!(timeout(APPLY_GAP_PATIENCE, applied.wait(near)).await, Ok(Ok(())))
 }
 
-/// The fates of proposed commands, as the proposing member is told them.
+/// Converts per-command results into the response to the proposing member.
 fn tell(fates: Vec<Result<(), ProposeError>>) -> ProposeReply {
     let mut reply = ProposeReply::default();
     for (position, fate) in (0u32..).zip(fates) {
         match fate {
-            // The proposing member learns it when it applies the entry, or waits no longer.
+            // The proposing member either applies the entry or times out.
             Ok(()) | Err(ProposeError::Untold) => (),
             Err(ProposeError::NotLeader) => reply.refused.push(position),
             Err(ProposeError::Unknown) => reply.unknown.push(position),
@@ -249,7 +249,8 @@ fn tell(fates: Vec<Result<(), ProposeError>>) -> ProposeReply {
     reply
 }
 
-/// What a witness can't answer, although it may lead for a moment: the next leader can.
+/// Returns whether `request` needs the key space. A witness that is briefly leader leaves such
+/// requests to its successor.
 fn needs_keys(request: &Request) -> bool {
     match request {
         Request::Propose(_)
@@ -282,7 +283,7 @@ fn held(HeldVote { member, term, node }: HeldVote) -> Held {
     Held { by: MemberId(member), term, node }
 }
 
-/// The commands whose traces are recorded, with the spans of this process that they follow from.
+/// Returns the positions of traced commands, with their parent spans in this process.
 fn traces(traces: &[Trace]) -> Vec<(usize, TraceContext)> {
     let known = |trace: &Trace| {
         let position = usize::try_from(trace.position).ok()?;

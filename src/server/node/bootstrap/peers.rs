@@ -1,4 +1,4 @@
-//! What a member says to other members: which ones it lets in, and what it answers them.
+//! Connects the node to the peer transport: connection admission, request decoding and options.
 
 use std::{
     collections::BTreeSet,
@@ -23,12 +23,12 @@ use base::{
     types::{ClusterId, MemberId, Timing},
 };
 
-/// Refuses members that have lost their data, and removed ones that Raft no longer needs.
+/// Rejects members that have lost their data, and removed members that Raft no longer needs.
 pub(crate) struct MembersGate {
     members: watch::Receiver<Arc<Members>>,
-    /// Set before any member is let in.
+    /// Set before any peer connection is accepted.
     participants: OnceLock<watch::Receiver<BTreeSet<MemberId>>>,
-    /// Told when another member says that there is no place for this one.
+    /// Signalled when a peer reports that this member no longer belongs to the cluster.
     ended: watch::Sender<Option<Ended>>,
 }
 
@@ -41,7 +41,7 @@ impl MembersGate {
     }
 
     pub(crate) fn know(&self, participants: watch::Receiver<BTreeSet<MemberId>>) {
-        // It is set only once.
+        // Only called once.
         let _ = self.participants.set(participants);
     }
 
@@ -51,8 +51,8 @@ impl MembersGate {
 }
 
 impl Gate for MembersGate {
-    /// A member that is not on the list is let in: the list may be behind, and the handshake has
-    /// made sure that it was told our cluster's id.
+    /// Admits unlisted members: the local list may be stale, and the handshake has already verified
+    /// the cluster id.
     fn admit(&self, member: MemberId, incarnation: u64) -> Result<(), Refusal> {
         let members = self.members.borrow();
         if members.is_removed(member) && !self.takes_part(member) {
@@ -75,7 +75,7 @@ impl Gate for MembersGate {
             Refusal::RemovedMember => Ended::Removed,
             Refusal::IncarnationDiffers => Ended::DataLost,
             Refusal::ClusterRecovered => Ended::LeftOut,
-            // The other member may be wrong, or may be put right.
+            // Not fatal: the peer may be mistaken, or may be fixed.
             Refusal::WrongCluster
             | Refusal::WrongTarget
             | Refusal::WrongGroup
@@ -87,7 +87,7 @@ impl Gate for MembersGate {
     }
 }
 
-/// Answers what members ask of each other above Raft.
+/// Decodes and handles a non-Raft peer request, and encodes the response.
 pub(crate) async fn answer(
     answers: &Answers,
     from: MemberId,
@@ -101,7 +101,7 @@ pub(crate) async fn answer(
     Ok(Bytes::from(reply.encode_to_vec()))
 }
 
-/// How a member connects to others.
+/// Builds the options of the peer transport.
 pub(crate) fn connections(
     options: &Options,
     timing: Timing,
@@ -124,8 +124,7 @@ pub(crate) fn connections(
     }
 }
 
-/// A batch of entries may hold as many bytes as one read of the log gives, or one request of the
-/// largest size.
+/// Returns the payload limit, which must fit both one log read and one maximum-size request.
 fn payload_bytes_max(request_bytes: usize) -> usize {
     PAYLOAD_BYTES_MAX.max(request_bytes.saturating_mul(2))
 }
@@ -136,7 +135,7 @@ mod tests {
     use crate::membership::Row;
     use base::proto::etcdserverpb::Member;
 
-    /// One is a member, two was removed and still takes part, three was removed and does not.
+    /// Member 1 is listed. 2 is removed but still in the Raft configuration. 3 is fully removed.
     fn gate() -> (MembersGate, watch::Receiver<Option<Ended>>) {
         let row = |id, incarnation| Row {
             member: Member { id, ..Member::default() },

@@ -1,4 +1,4 @@
-//! The role of a member: whether it can have it, and what differs.
+//! Role-dependent startup checks and configuration (voter, read replica or witness).
 
 use futures::{FutureExt, future::BoxFuture};
 
@@ -15,18 +15,18 @@ use crate::{
 };
 use base::log::Meter;
 
-/// Whether a member with this list can start in its role. A list that is behind may let it through;
-/// then the cluster refuses it (`introduce.rs`).
+/// Checks that the configured role is consistent with the membership list. A mismatch that a stale
+/// list hides is rejected later by the cluster (`introduce.rs`).
 pub(crate) fn check(options: &Options, members: &Members) -> Result<(), StartError> {
     let votes = || members.get(options.identity.member).is_some_and(|row| !row.member.is_learner);
     match options.labels.role() {
-        // A voter can't stop voting by itself.
+        // A voter cannot demote itself.
         Role::Read if votes() => Err(StartError::Votes),
         Role::Read | Role::Voter | Role::Witness => Ok(()),
     }
 }
 
-/// How much of the replicated state the member has.
+/// Returns the part of the replicated state that the member stores.
 pub(crate) fn scope(options: &Options) -> Scope {
     match options.labels.role() {
         Role::Voter | Role::Read => Scope::Everything,
@@ -34,20 +34,20 @@ pub(crate) fn scope(options: &Options) -> Scope {
     }
 }
 
-/// The options, adapted to the role.
+/// Adjusts the options for the member's role.
 pub(crate) fn settle(mut options: Options) -> Options {
     if options.labels.role() == Role::Witness {
-        // Clients that ask the cluster where to go need not try here.
+        // Keep the witness out of clients' endpoint discovery.
         options.client_urls.clear();
-        // There is nothing to compare.
+        // A witness has no keys to compare.
         options.corruption = CorruptionRules::default();
-        // This member alone can't decide which entries of the log may go.
+        // A witness cannot decide locally which log entries to purge.
         options.settings.snapshot_catchup_entries = u64::MAX;
     }
     options
 }
 
-/// Has the log purged when it is due.
+/// Returns the log retention task for the member's role.
 pub(crate) fn keep_log(
     options: &Options,
     raft: Raft,

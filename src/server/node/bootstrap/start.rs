@@ -1,4 +1,4 @@
-//! Starting and stopping a member.
+//! Member lifecycle: start, readiness and shutdown.
 
 mod handles;
 mod open;
@@ -40,13 +40,13 @@ use base::{
     types::Timing,
 };
 
-/// A member that runs.
+/// A running member and its background tasks.
 pub struct Running {
     pub node: Node,
     raft: Raft,
     peers: Peers,
     members: watch::Receiver<Arc<Members>>,
-    /// Told by others that there is no place for this member.
+    /// Set when this member must exit, for example because its peers have rejected it.
     refused: watch::Receiver<Option<Ended>>,
     replies: Replies,
     placement: Placement,
@@ -57,10 +57,11 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts a member. Returns as soon as it takes part; [`Running::ready`] tells when it serves.
+    /// Starts a member and returns once it participates in Raft. Use [`RunningNode::ready`] to wait
+    /// until it can serve clients.
     ///
     /// # Errors
-    /// The log or the state can't be opened, or the settings contradict each other.
+    /// Fails if the log or the store cannot be opened, or the settings conflict.
     pub async fn start(options: Options) -> Result<Running, StartError> {
         let options = roles::settle(options);
         let Opened { storage, log, writer, meter, hub, founders } = Opened::open(&options)?;
@@ -131,16 +132,17 @@ impl Running {
         })
     }
 
-    /// Returns when this member is known to the cluster and serves.
+    /// Waits until this member has published itself to the cluster and can serve clients.
     pub async fn ready(&self) {
         let mut members = self.members.clone();
         let is_introduced =
             |members: &Arc<Members>| members.knows(self.node.identity.member, self.incarnation);
-        // An error means that the member has stopped; the caller is told that elsewhere.
+        // An error means that the member has stopped, which is reported separately.
         let _ = members.wait_for(is_introduced).await;
     }
 
-    /// Returns when the member has ended by itself, with the reason: an error, or its removal.
+    /// Waits until the member must exit, for example on a fatal error or removal. Returns the
+    /// reason.
     pub async fn ended(&self) -> Ended {
         let mut refused = self.refused.clone();
         let told = async {
@@ -155,40 +157,40 @@ impl Running {
         }
     }
 
-    /// Returns when this member has applied its own removal. `None` when it has stopped.
+    /// Waits until this member has applied its own removal. Returns `None` if it stops first.
     async fn left(&self) -> Option<()> {
         let (id, mut members) = (self.node.identity.member, self.members.clone());
         members.wait_for(|members| members.is_removed(id)).await.ok()?;
         self.raft.participants().wait_for(|participants| !participants.contains(&id)).await.ok()?;
-        // The others must hear that it is committed; those that have will close the connections.
+        // Give peers time to learn of the commit. Those that have will close their connections.
         tokio::time::sleep(self.raft.timing().election).await;
         Some(())
     }
 
-    /// Restarts Raft with another timing, until the members bring this one back to theirs. For
-    /// tests, at any moment: nothing may be lost by it.
+    /// Restarts Raft with `timing`, until the cluster's timing is restored. Tests call this at
+    /// arbitrary times to check that a restart loses nothing.
     pub async fn restart_raft(&self, timing: Timing) {
         self.raft.restart(timing).await;
     }
 
-    /// Hands leadership over if this member has it, so that the cluster need not wait for an
-    /// election.
+    /// Transfers leadership, if this member is the leader, to spare the cluster an election.
     pub async fn hand_over(&self) {
         let election = self.raft.timing().election;
-        // Without a quorum no member can be told, and none can take over.
+        // Bounded: without a quorum, the lease checkpoint cannot commit and no member can take
+        // over.
         let _ = tokio::time::timeout(election, self.keeper.tell_last()).await;
         let to = self.placement.successor();
         jobs::hand_over(&self.raft, to, election).await;
     }
 
-    /// Ends everything. Leadership should have been handed over before.
+    /// Stops Raft, the transport and all tasks. Transfer leadership first.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.raft.shut_down().await;
         self.peers.shutdown().await;
         self.tasks.close();
         self.tasks.wait().await;
-        // What was proposed and can't be applied here any more.
+        // Pending proposals can no longer be applied locally.
         self.replies.forget_all();
     }
 }
@@ -203,8 +205,8 @@ fn comparison(options: &Options, timing: Timing, told: &Told, peers: &Peers) -> 
     }
 }
 
-/// No port is open yet, so members that start at the same time can't ask each other, and do not
-/// wait for each other.
+/// Runs the initial corruption check. No peer listener is open yet, so members that start
+/// simultaneously fail to reach each other instead of waiting on each other.
 async fn compare_at_start(
     options: &Options,
     founders: &[Member],
@@ -219,7 +221,7 @@ async fn compare_at_start(
     comparison.at_start().await.map_err(|found| StartError::Inconsistent(found.to_string()))
 }
 
-/// From now on other members are answered, and the founders' addresses are known.
+/// Starts serving peer requests, and registers the addresses of the initial members.
 fn answer_others(
     peers: &Peers,
     ports: Vec<transport::Bound>,
@@ -244,7 +246,7 @@ fn answer_others(
     options.founders.iter().for_each(|founder| set_addresses(peers, founder));
 }
 
-/// What keeps this member connected to the right members, at their present addresses.
+/// Returns the tasks that keep peer connections in line with membership and address changes.
 fn connection_jobs(
     raft: &Raft,
     members: &watch::Receiver<Arc<Members>>,
@@ -256,7 +258,7 @@ fn connection_jobs(
     ]
 }
 
-/// Runs the work in the background until the returned token is cancelled.
+/// Spawns the background tasks, which run until the returned token is cancelled.
 fn run_all(
     background: impl Iterator<Item = BoxFuture<'static, ()>>,
 ) -> (TaskTracker, CancellationToken) {

@@ -1,4 +1,4 @@
-//! HashKV: what members compare to find out whether they hold the same data.
+//! HashKV, which members compare to verify that they hold the same data.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::{
 };
 use base::{telemetry::METERS, types::Revision};
 
-/// Hashes what this member holds. Clones share it.
+/// Computes hashes of the local key space. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Hashes {
     storage: Storage,
@@ -22,11 +22,11 @@ impl Hashes {
         Hashes { storage, compactions }
     }
 
-    /// HashKV, and the newest revision when it was asked for. For a revision at which this member
-    /// has compacted, the hash is the one that it found then, if it still remembers it.
+    /// Returns the HashKV result and the current revision. For a revision at which this member
+    /// compacted, returns the hash computed during that compaction if it is still cached.
     ///
     /// # Errors
-    /// The revision is compacted or in the future, or the store can't be read.
+    /// Fails if the revision is compacted or in the future, or the store cannot be read.
     pub(crate) async fn at(&self, revision: i64) -> Result<(HashKv, Revision), mvcc::Error> {
         let view = View::new(self.storage.snapshot())?;
         let now = view.keys().revision();
@@ -39,7 +39,7 @@ impl Hashes {
         Ok((found, now))
     }
 
-    /// The hashes that compactions have left, oldest first.
+    /// Returns the cached compaction hashes, oldest first.
     pub(crate) fn of_compactions(&self) -> Vec<HashKv> {
         self.compactions.hashes()
     }

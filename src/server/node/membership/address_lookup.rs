@@ -1,8 +1,8 @@
-//! Asks other members for the addresses of members that can't be reached.
+//! Discovers the addresses of unreachable members through other peers.
 //!
-//! A member that has moved announces its new address to those that it can reach (`whereabouts.rs`).
-//! Two members that move at the same time dial each other's old address, and neither gets the
-//! other's announcement. A third member that both reach knows both new addresses.
+//! A member whose address has changed announces it to the peers that it can reach
+//! (`whereabouts.rs`). Two members that change simultaneously dial each other's old address and
+//! miss each other's announcement. A third member that both can reach knows both new addresses.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,12 +17,12 @@ use base::{
     types::MemberId,
 };
 
-/// The time between two rounds of questions, while a member can't be reached.
+/// Polling interval while any member is unreachable.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until Raft has ended.
+/// Polls connected peers for the addresses of unreachable members, until Raft stops.
 pub(crate) async fn look_for_members(raft: Raft, members: watch::Receiver<Arc<Members>>) {
     while !raft.is_stopped() {
         sleep(INTERVAL).await;
@@ -33,7 +33,7 @@ pub(crate) async fn look_for_members(raft: Raft, members: watch::Receiver<Arc<Me
             continue;
         }
         let ask = |id| request::ask(raft.peers(), id, asked.clone(), ANSWER_TIMEOUT);
-        // Earlier releases fail at the question, and add nothing.
+        // Earlier releases reject this request and are ignored.
         let replies = join_all(raft.peers().connected_members().into_iter().map(ask)).await;
         let mut reported: BTreeMap<u64, Vec<PeerUrl>> = BTreeMap::new();
         for member in replies.into_iter().flatten().flat_map(|reply| reply.members) {
@@ -50,7 +50,7 @@ pub(crate) async fn look_for_members(raft: Raft, members: watch::Receiver<Arc<Me
     }
 }
 
-/// The addresses of those of the members that this one is connected to.
+/// Returns the addresses of the requested members that this member is connected to.
 pub(crate) fn answer(raft: &Raft, asked: AddressesAsked) -> AddressesReply {
     let addresses = |id: u64| {
         raft.connected_since(MemberId(id))?;

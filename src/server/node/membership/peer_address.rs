@@ -1,9 +1,9 @@
-//! Where members are when they are not where the membership list has them.
+//! Peer address changes: finds members that are no longer at their listed address.
 //!
-//! A member that was given another address says so to the others, over the connections that it
-//! makes itself, and they look for it there. Once one of them has reached it, the member has the
-//! list changed; not before, and never over a change that was made meanwhile. The same messages
-//! reveal two processes that run on copies of one member's data.
+//! A member with a new address announces it over its outgoing connections, and its peers dial it
+//! there. The member updates the membership list only after a peer has reached it, and never
+//! overwrites a concurrent change. The same messages detect two processes that run on copies of one
+//! data directory.
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
@@ -27,30 +27,30 @@ use base::{
     types::MemberId,
 };
 
-/// How often a member looks for new connections to others.
+/// Interval between checks for new peer connections.
 const TURN: Duration = Duration::from_millis(250);
 
-/// How long a member that has moved waits before it asks again whether it was reached.
+/// Delay before a member with a new address repeats its announcement.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a further address of a member may take to answer; leaves time to say so.
+/// Timeout for probing an additional address. Leaves time to respond within [`PEER_TIMEOUT`].
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 const IS_COPY: &str = "another process runs as this member, on a copy of its data directory; the \
-                       one that was there first goes on";
+     process that connected first keeps running";
 
-/// What flags say of where members are. Parts that were not set are empty: a default says nothing.
+/// Member addresses from the flags. Unset flags are left empty, as defaults carry no information.
 #[derive(Clone, Default)]
 pub struct Advertised {
     /// `--initial-advertise-peer-urls`.
     pub urls: Vec<String>,
-    /// They differ from those that were noted last.
+    /// True if `urls` differ from the URLs persisted last.
     pub are_new: bool,
     /// `--initial-cluster`: the peer URLs by name.
     pub cluster: Vec<(String, Vec<String>)>,
-    /// Notes, durably, that the list is newer than `urls`.
+    /// Durably records that the membership list supersedes `urls`.
     pub note: Option<Note>,
 }
 
@@ -62,7 +62,7 @@ impl fmt::Debug for Advertised {
     }
 }
 
-/// Answers members that say where they are. Clones share everything.
+/// Handles address announcements from peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Whereabouts {
     raft: Raft,
@@ -74,9 +74,9 @@ impl Whereabouts {
         Whereabouts { raft: raft.clone(), programs: programs.clone() }
     }
 
-    /// A member has started, or this one was not connected to it before.
+    /// Handles the announcement that a peer sends after starting or reconnecting.
     pub(crate) async fn arrived(&self, from: MemberId, arrived: Arrived) -> ArrivedReply {
-        // The process that is reached where the member is known to be was there first.
+        // Of two processes, the one at the member's known address wins.
         let there = match self.raft.connected_since(from) {
             Some(_) => self.programs.run_of(from).await,
             None => None,
@@ -92,7 +92,7 @@ impl Whereabouts {
         ArrivedReply { is_copy: false, reached_at: self.reached(from, &urls).await }
     }
 
-    /// Those of the URLs at which a member answers; none unless it has left the listed ones.
+    /// Returns the `urls` at which `member` responds. Empty unless it has left its listed address.
     async fn reached(&self, member: MemberId, urls: &[PeerUrl]) -> Vec<String> {
         let Some(found) = &self.raft.found_at(member) else { return Vec::new() };
         let tries = urls.iter().map(|url| async move {
@@ -103,21 +103,21 @@ impl Whereabouts {
     }
 }
 
-/// An attempt to tell a member where this one is.
+/// The last announcement sent to a peer.
 struct Told {
-    /// When the connection was made.
+    /// The time at which the connection was established, which identifies it.
     connection: Instant,
     at: Instant,
     is_answered: bool,
 }
 
-/// This member's part.
+/// Announces this member's address to its peers and updates the membership list.
 pub(crate) struct Traveller {
     raft: Raft,
     membership: Membership,
     members: watch::Receiver<Arc<Members>>,
     advertised: Advertised,
-    /// Differs from that of every other process that is this member.
+    /// The process epoch, unique among all processes of this member.
     run: u64,
     ended: watch::Sender<Option<Ended>>,
 }
@@ -139,10 +139,10 @@ impl Traveller {
         }
     }
 
-    /// Tells each other member that is reached, until Raft has ended.
+    /// Sends an announcement to each connected peer, until Raft stops.
     pub(crate) async fn run(self) {
         self.seek();
-        // What the list had when this process started. A change that comes later counts.
+        // The listed URLs at startup. Any later change to the list overrides the flags.
         let listed = self.listed();
         let mut told: BTreeMap<MemberId, Told> = BTreeMap::new();
         let mut has_moved = self.advertised.are_new;
@@ -150,7 +150,7 @@ impl Traveller {
         while !self.raft.is_stopped() {
             sleep(TURN).await;
             if self.is_listed() || self.listed() != listed {
-                // From now on the flags are older than the list.
+                // From now on, the list supersedes the flags.
                 self.note();
                 has_moved = false;
             }
@@ -181,21 +181,21 @@ impl Traveller {
             if let Err(error) = changed
                 && trouble.as_ref() != Some(&error)
             {
-                warn!(%error, "the membership list does not take this member's new address yet");
+                warn!(%error, "failed to update this member's peer URLs; retrying");
                 trouble = Some(error);
             }
         }
     }
 
-    /// Has the others looked for where flags have them, as long as they are not found where the
-    /// list has them: all members may have moved.
+    /// Registers the `--initial-cluster` addresses as fallbacks for peers that are unreachable at
+    /// their listed address. All members may have changed address at once.
     fn seek(&self) {
         let members = self.members.borrow();
         for (name, urls) in &self.advertised.cluster {
             let named = members.rows.iter().filter(|row| row.member.name == *name);
             for row in named {
-                // Further addresses are kept only for a known member, and the task that makes
-                // members known may not have run yet.
+                // The transport keeps fallbacks only for registered peers, and the task that
+                // registers them may not have run yet.
                 super::publish::set_addresses(self.raft.peers(), &row.member);
                 let urls = urls.iter().filter_map(|url| url.parse().ok()).collect();
                 self.raft.seek_at(MemberId(row.member.id), urls);
@@ -203,7 +203,7 @@ impl Traveller {
         }
     }
 
-    /// `None` from an older release, which does not know the question.
+    /// Sends an announcement. Returns `None` if the peer's release does not support it.
     async fn tell(&self, member: MemberId) -> Result<Option<ArrivedReply>, PeerError> {
         let arrived = Arrived { run: self.run, peer_urls: self.advertised.urls.clone() };
         match request::ask(self.raft.peers(), member, arrived, ANSWER_TIMEOUT).await {
@@ -213,7 +213,7 @@ impl Traveller {
         }
     }
 
-    /// The advertised URLs at which some member has reached this one.
+    /// Returns the advertised URLs at which some peer has reached this member.
     fn reached(&self, answers: &[ArrivedReply]) -> Vec<String> {
         let reached: Vec<_> = answers.iter().flat_map(|it| places(&it.reached_at)).collect();
         let is_reached = |url: &&String| url.parse().is_ok_and(|url| reached.contains(&url));
@@ -221,22 +221,22 @@ impl Traveller {
     }
 
     async fn change_list(&self, from: &[String], to: &[String]) -> Result<(), Error> {
-        // Noted first: if the list is changed again right after, a restart must not change it back.
+        // Persist first: if the list changes again right after, a restart must not revert it.
         self.note();
-        // Otherwise the list was changed meanwhile, which will be seen here, too.
+        // `false` means a concurrent change to the list, which the main loop will observe.
         if self.membership.relocate(from, to).await? {
             info!(
                 local_member_id = %self.raft.id(), from = from.join(","), to = to.join(","),
-                "this member has moved, and was reached at its new address"
+                "updated peer URLs after this member was reached at its new address"
             );
             for url in self.advertised.urls.iter().filter(|url| !to.contains(url)) {
-                warn!(url, "no member reached this one at this URL; `member update` can list it");
+                warn!(url, "no peer reached this member at this URL; use `member update` to add it");
             }
         }
         Ok(())
     }
 
-    /// Completes a swap of addresses, even one that an earlier process began.
+    /// Completes an address swap, even one begun by an earlier process.
     async fn correct_spelling(&self) -> Result<(), Error> {
         let listed = self.listed();
         let usual = |url: &String| {
@@ -253,7 +253,7 @@ impl Traveller {
         if let Some(note) = &self.advertised.note
             && let Err(error) = note(&self.advertised.urls)
         {
-            warn!(%error, "cannot note this member's address");
+            warn!(%error, "failed to persist this member's address");
         }
     }
 
@@ -263,7 +263,7 @@ impl Traveller {
         ids.filter(|id| *id != self.raft.id()).collect()
     }
 
-    /// Where the list has this member.
+    /// Returns this member's peer URLs from the membership list.
     fn listed(&self) -> Vec<String> {
         let members = self.members.borrow();
         members.get(self.raft.id()).map(|row| row.member.peer_ur_ls.clone()).unwrap_or_default()

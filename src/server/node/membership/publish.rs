@@ -1,5 +1,5 @@
-//! How a member becomes known: to the cluster by founding it and telling its name, to its own
-//! connections by the membership list.
+//! Bootstraps a new cluster, publishes this member's attributes, and keeps the transport's peer
+//! addresses in sync with the membership list.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,17 +20,17 @@ use base::{
     types::MemberId,
 };
 
-/// What a member tells the cluster of itself.
+/// The attributes that a member publishes to the cluster.
 pub(crate) struct Introduction {
-    /// As flags name them; empty for a member that joined an existing cluster.
+    /// From the flags. Empty for a member that joined an existing cluster.
     founders: Vec<Member>,
-    /// This member has never run.
+    /// True on this member's first start.
     is_new: bool,
     name: String,
     client_urls: Vec<String>,
     labels: Labels,
     incarnation: u64,
-    /// Told when the cluster has no place for this member in its role.
+    /// Signalled if the cluster rejects this member's role.
     ended: watch::Sender<Option<Ended>>,
 }
 
@@ -52,11 +52,11 @@ impl Introduction {
     }
 }
 
-/// How long to wait before repeating what the cluster did not take.
+/// Delay before a failed proposal is retried.
 const INTRODUCE_RETRY: Duration = Duration::from_millis(100);
 
-/// Founds the cluster if it is new, and makes this member known to it: its name, its client URLs,
-/// its region, zone and role.
+/// Bootstraps the cluster if it is new, then publishes this member's name, client URLs, region,
+/// zone and role.
 pub(crate) async fn introduce(
     node: Node,
     raft: Raft,
@@ -76,8 +76,8 @@ pub(crate) async fn introduce(
         let known = members.borrow_and_update().clone();
         let row = known.rows.iter().find(|row| row.member.id == id.0);
         let operation = match row {
-            // Every founder proposes it, and the first one counts. All may have been restarted
-            // since they began, before they were a quorum.
+            // Every initial member proposes this, and the first wins. It cannot depend on `is_new`:
+            // all members may have restarted before they first formed a quorum.
             None if known.cluster.is_none() && !founders.is_empty() => {
                 Operation::Bootstrap(Bootstrap {
                     cluster_id: node.identity.cluster.0,
@@ -99,7 +99,7 @@ pub(crate) async fn introduce(
                     history: None,
                 })
             }
-            // Nothing to say, or the list does not have this member yet: its next change will tell.
+            // Already published, or not listed yet. Wait for the list to change.
             None | Some(_) => {
                 if members.changed().await.is_err() {
                     return;
@@ -112,17 +112,17 @@ pub(crate) async fn introduce(
                 ended.send_replace(Some(Ended::Failed(reason.to_owned())));
                 return;
             }
-            debug!(%error, "the cluster does not know this member yet");
+            debug!(%error, "failed to publish member attributes; retrying");
             tokio::time::sleep(INTRODUCE_RETRY).await;
         }
     }
 }
 
-/// Why the cluster will never take what a member says of itself.
+/// Returns the reason if `error` means that publishing can never succeed.
 fn no_place(error: &Error) -> Option<&'static str> {
     match error {
         Error::Rejected(Rejection::Cluster(membership::Rejection::Votes(_))) => {
-            Some("--role=read: the cluster has this member as a voter")
+            Some("--role=read: this member is registered as a voter")
         }
         Error::Rejected(Rejection::Cluster(membership::Rejection::NobodyHoldsKeys)) => {
             Some("--role=witness: no other voter of the cluster holds keys")
@@ -131,8 +131,8 @@ fn no_place(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// Keeps the connections' address book in line with the membership list and with Raft's membership,
-/// which follows it.
+/// Keeps the transport's peer addresses in sync with the membership list and the Raft
+/// configuration.
 pub(crate) async fn address_members(
     peers: Peers,
     mut members: watch::Receiver<Arc<Members>>,

@@ -1,4 +1,4 @@
-//! Handing proposals to the leader, in batches.
+//! Batches proposals and forwards them to the leader.
 
 use std::{
     sync::{
@@ -35,14 +35,14 @@ use base::{
     types::TraceContext,
 };
 
-/// Proposals handed to the leader at once.
+/// Maximum number of proposals in a batch.
 const BATCH_MAX: usize = 256;
 
-/// Bytes of commands handed to the leader at once, unless one alone has more: heartbeats stand
-/// behind them on the way to another member.
+/// Maximum command bytes in a batch, unless a single command is larger. Heartbeats queue behind a
+/// batch on the peer connection.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Pause between two tries to find out what became of proposals whose way was lost.
+/// Delay between probes for the outcome of proposals whose connection was lost.
 const PROBE_RETRY: Duration = Duration::from_millis(20);
 
 pub(crate) struct Proposal {
@@ -51,19 +51,19 @@ pub(crate) struct Proposal {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// The way to the leader. Clones share it.
+/// Sends batches to the leader and handles its responses. Cheap to clone.
 #[derive(Clone)]
 struct Road {
     leader: Leader,
     replies: Replies,
     timeout: Duration,
     queue: mpsc::WeakSender<Proposal>,
-    /// The newest term whose leader is of a release that does not know [`ProposeOnce`].
+    /// The latest term whose leader runs a release without [`ProposeOnce`].
     older: Arc<AtomicU64>,
 }
 
-/// Collects what has been proposed meanwhile and hands it to the leader, batch after batch. Batches
-/// overlap: the order of concurrent requests does not matter.
+/// Drains the proposal queue and forwards it to the leader in batches. Batches may overlap, because
+/// the order of concurrent requests does not matter.
 pub(crate) async fn dispatch(
     mut inbox: mpsc::Receiver<Proposal>,
     queue: mpsc::WeakSender<Proposal>,
@@ -75,8 +75,8 @@ pub(crate) async fn dispatch(
     let mut batch = Vec::with_capacity(BATCH_MAX);
     let mut under_way = JoinSet::new();
     while inbox.recv_many(&mut batch, BATCH_MAX).await > 0 {
-        // The runtime runs a task right after the one that woke it. Other connections have requests
-        // too, and a batch costs each member a message and an fsync, however small it is.
+        // Tokio runs a task right after the task that woke it. Yield so that other connections can
+        // add requests: even the smallest batch costs each member a message and an fsync.
         yield_now().await;
         batch.extend(std::iter::from_fn(|| inbox.try_recv().ok()).take(BATCH_MAX - batch.len()));
         let batch = std::mem::replace(&mut batch, Vec::with_capacity(BATCH_MAX));
@@ -87,7 +87,7 @@ pub(crate) async fn dispatch(
     }
 }
 
-/// Cuts a batch so that no part has more than [`BATCH_BYTES_MAX`], unless a single item has.
+/// Splits a batch into parts of at most [`BATCH_BYTES_MAX`]. A larger item gets its own part.
 fn parts<T>(batch: Vec<T>, len: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = vec![Vec::new()];
     let mut bytes = 0;
@@ -138,14 +138,14 @@ impl Road {
             }
             Err(AskError::ConnectionLost) => self.lose(&ids, sent),
             Err(AskError::NoLeader) => self.settle_all(&ids, sent, || Fate::NotProposed),
-            // The waits have deadlines of their own.
+            // Each waiter has its own deadline.
             Err(AskError::Timeout) => (),
         }
     }
 
-    /// What was committed is settled by applying it here. `sent` is `None` for a leader of an older
-    /// release: it may put a command into its log whenever it leads, so what it has lost can't be
-    /// proposed again.
+    /// Resolves the proposals that the leader did not commit; the rest resolve when applied
+    /// locally. `sent` is `None` for a leader of an older release. Such a leader may append a
+    /// command in any term it leads, so proposals that it lost cannot be retried.
     fn settle(&self, ids: &[u64], sent: Option<Sent>, reply: &ProposeReply) {
         if reply.overloaded {
             return self.settle_all(ids, sent, || Fate::Overloaded);
@@ -164,7 +164,7 @@ impl Road {
         ids.iter().for_each(|id| self.replies.settle(*id, sent, fate()));
     }
 
-    /// The connection is gone by which these proposals went. They may have arrived.
+    /// Handles the loss of the connection that carried `ids`. The leader may have received them.
     fn lose(&self, ids: &[u64], sent: Option<Sent>) {
         fail::fail_point!("lost-proposals-repeated", |_| {
             self.settle_all(ids, sent, || Fate::NotProposed);
@@ -178,8 +178,8 @@ impl Road {
         }
     }
 
-    /// Proposes a command that changes nothing by the new way, until one is applied: all that has
-    /// not been applied before it is lost. Another leader's first entry shows the same.
+    /// Proposes a no-op in the new connection epoch until one is applied. Any earlier proposal not
+    /// applied by then is lost. The first entry of a new leader proves the same.
     async fn probe(self) {
         while self.replies.are_in_doubt() {
             let nothing = Operation::LeaseCheckpoint(LeaseCheckpointRequest::default());
@@ -201,7 +201,7 @@ impl Road {
     }
 }
 
-/// The proposals at these positions.
+/// Returns the proposal ids at `positions`.
 fn of(ids: &[u64], positions: &[u32]) -> impl Iterator<Item = u64> {
     positions.iter().filter_map(|at| ids.get(usize::try_from(*at).ok()?).copied())
 }

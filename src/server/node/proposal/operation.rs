@@ -1,4 +1,4 @@
-//! Requests that change the store, each with the type of its answer.
+//! Maps each write request to its command and response type.
 
 use crate::state_machine::Reply;
 use base::{
@@ -16,15 +16,15 @@ use base::{
     types::Revision,
 };
 
-/// A request that changes the store, with the type of its answer.
+/// A write request that can be proposed.
 pub trait Operation {
     type Reply;
 
     fn into_operation(self) -> command::Operation;
 
-    /// `None` for a reply of the wrong kind, which would be our bug.
+    /// Extracts the typed response. `revision` is the store revision after the command.
     ///
-    /// `revision` is that of the key space after the command.
+    /// Returns `None` if `reply` is the wrong variant, which indicates a bug.
     fn reply(reply: Reply, revision: Revision) -> Option<Self::Reply>;
 }
 
@@ -55,7 +55,7 @@ operation!(LeaseGrantRequest => LeaseGrant => LeaseGrantResponse);
 
 macro_rules! without_answer {
     ($($request:ty => $variant:ident),* $(,)?) => {$(
-        /// The answer is the revision of the key space, for the header.
+        /// The reply is the store revision, for the response header.
         impl Operation for $request {
             type Reply = Revision;
 
@@ -85,7 +85,7 @@ without_answer!(
     AuthRoleRevokePermissionRequest => RoleRevokePermission,
 );
 
-/// The answer is the revision of the key space, for the header.
+/// The reply is the store revision, for the response header.
 impl Operation for CompactionRequest {
     type Reply = Revision;
 
@@ -98,7 +98,7 @@ impl Operation for CompactionRequest {
     }
 }
 
-/// Any of them, for whoever passes it on.
+/// An untyped operation, for callers that only forward it.
 impl Operation for command::Operation {
     type Reply = (Reply, Revision);
 

@@ -1,12 +1,40 @@
-//! The callers that wait for proposals. A reply comes from applying the entry on this very member,
-//! so a client that has its answer finds its own write here.
+//! Tracks pending proposals, and decides when a lost proposal is safe to retry.
 //!
-//! A proposal whose way to the leader has ended badly may still be in the log, or on its way there.
-//! It can't turn up any more once an entry has been applied that a later leader has written, since
-//! leaders never go back in the log; or one that this process has sent to the same leader by a
-//! newer way, since the leader refuses older ones from then on (`leader/ways.rs`). From there on it
-//! is safe to propose it again, unless a snapshot has hidden some entries meanwhile. To make that
-//! rare, the leader refuses the proposals of a member that needs one.
+//! After a lost connection or a leader change, a proposal may be lost, in the log, or still in
+//! transit. Retrying it immediately could apply it twice. Instead, [`PendingProposals`] tags each
+//! attempt with a [`SendEpoch`], the ordered triple (term, leader, connection epoch). Applying an
+//! entry of one send epoch *seals* all lower ones: their unapplied proposals will never be applied.
+//!
+//! For example, on a follower while member 2 leads term 3:
+//!
+//! ```text
+//! event                       pending            sealed   outcome
+//! send A and B                A(3,2,0) B(3,2,0)  (3,2,0)
+//! connection lost             A(3,2,0) B(3,2,0)  (3,2,0)  (only A reached the leader)
+//! apply A                     B(3,2,0)           (3,2,0)  A: Applied
+//! send no-op probe P          B(3,2,0) P(3,2,1)  (3,2,0)
+//! apply P                                        (3,2,1)  B: NotProposed
+//! retry B; member 2 crashes   B(3,2,1)           (3,2,1)
+//! apply entry of new leader 3                    (4,3,0)  B: NotProposed
+//! retry B                     B(4,3,1)           (4,3,0)
+//! apply B                                        (4,3,1)  B: Applied
+//! ```
+//!
+//! Invariants:
+//!
+//! 1. A reply comes only from applying the entry locally, so a client can read its own write from
+//!    this member.
+//! 2. A proposal is appended only by the leader and in the term that it was sent to, and (term,
+//!    leader) never decreases along the log.
+//! 3. Once a leader has seen a connection epoch, it rejects proposals of older connection epochs
+//!    from the same process (`leader/ways.rs`).
+//! 4. A proposal is retried only if it was never sent, the leader rejected it, or its send epoch is
+//!    sealed. By 2 and 3, it is therefore applied at most once.
+//! 5. A snapshot can hide that a proposal was applied. If one was installed after the proposal was
+//!    sent, sealing reports `Unknown` and there is no retry. To keep this rare, the leader rejects
+//!    proposals from a member that needs a snapshot.
+//! 6. Leaders of older releases do not guarantee 2 and 3. Proposals sent to them have no send epoch
+//!    and are never sealed.
 
 use std::{
     collections::BTreeMap,
@@ -24,30 +52,29 @@ use base::{
     types::{LogId, MemberId},
 };
 
-/// What became of a proposal.
+/// The outcome of one attempt to propose a command.
 #[derive(Debug)]
 pub(crate) enum Fate {
-    /// Applied here; boxed because the other fates are small and replies are moved about.
+    /// Applied locally. Boxed to keep the enum small and cheap to move.
     Applied(Box<Applied>),
-    /// It is in no log, and will be in none: proposing it again is safe.
+    /// Will never be applied, so a retry is safe.
     NotProposed,
-    /// The leader refused it, because it has too much to do.
+    /// Rejected by an overloaded leader.
     Overloaded,
-    /// It entered the log of a leader of an older release that was deposed, or a snapshot may
-    /// have covered its place.
+    /// Appended by a deposed leader of an older release, or possibly covered by a snapshot.
     Unknown,
-    /// The connection over which it went to a leader of an older release is gone.
+    /// Sent to a leader of an older release over a connection that was then lost.
     ConnectionLost,
 }
 
-/// Why it is not known, for now, what became of a proposal.
+/// The reason a proposal's outcome is not yet known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Doubt {
     LeaderDeposed,
     ConnectionLost,
 }
 
-/// To which leader a proposal was sent, and by which way. Later ones are greater.
+/// The leader and connection epoch that a proposal was sent with. Later epochs compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Sent {
     pub(crate) term: u64,
@@ -55,7 +82,7 @@ pub(crate) struct Sent {
     pub(crate) way: u64,
 }
 
-/// The proposals of this process that have no answer yet. Clones share them.
+/// The unresolved proposals of this process. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Replies(Arc<Shared>);
 
@@ -68,26 +95,26 @@ struct Shared {
 #[derive(Default)]
 struct Pending {
     last: u64,
-    /// Bounded by the admission control of the proposer. Ordered, so that callers are woken in the
-    /// same order in every run of a simulation.
+    /// Bounded by the proposer's admission control. An ordered map keeps the wake-up order
+    /// deterministic in simulation.
     waiting: BTreeMap<u64, Waiting>,
-    /// The way that proposals take now.
+    /// The connection epoch for new proposals.
     way: u64,
-    /// What was sent before this and has not been applied never will be.
+    /// Unapplied proposals of a lower send epoch will never be applied.
     sealed: Sent,
 }
 
 struct Waiting {
     caller: oneshot::Sender<Fate>,
-    /// `None` before it is sent, and if the leader is of a release that does not keep ways apart.
+    /// `None` until sent, or if the leader's release does not fence connection epochs.
     sent: Option<Sent>,
     doubt: Option<Doubt>,
-    /// A snapshot has been installed since it was sent: it may have been applied unseen.
+    /// A snapshot was installed after the proposal was sent, and may include it.
     may_be_hidden: bool,
 }
 
 impl Replies {
-    /// `epoch` must differ from that of every other start of this member.
+    /// `epoch` is the process epoch, which must be unique to each start of this member.
     pub(crate) fn new(member: MemberId, epoch: u64) -> Replies {
         Replies(Arc::new(Shared { member, epoch, pending: Mutex::default() }))
     }
@@ -96,7 +123,7 @@ impl Replies {
         self.0.epoch
     }
 
-    /// Gives the command the id of a new proposal.
+    /// Stamps `command` with its origin and a new proposal id, and returns the id.
     pub(crate) fn stamp(&self, command: &mut Command) -> u64 {
         let mut pending = self.lock();
         pending.last += 1;
@@ -106,7 +133,7 @@ impl Replies {
         pending.last
     }
 
-    /// Waits for the fate of a stamped proposal; forgets it when dropped.
+    /// Registers a stamped proposal. Dropping the returned waiter unregisters it.
     pub(crate) fn wait(&self, proposal: u64) -> Waiter {
         let (caller, fate) = oneshot::channel();
         let waiting = Waiting { caller, sent: None, doubt: None, may_be_hidden: false };
@@ -114,8 +141,8 @@ impl Replies {
         Waiter { replies: self.clone(), proposal, fate }
     }
 
-    /// Notes that proposals are on their way to the leader of a term. `None` if a later leader is
-    /// known already: they must not be sent.
+    /// Records that `proposals` are being sent to `leader` in `term`. Returns `None` if a later
+    /// leader is already known, in which case they must not be sent.
     pub(crate) fn send(&self, proposals: &[u64], term: u64, leader: MemberId) -> Option<Sent> {
         let mut pending = self.lock();
         let sent = Sent { term, leader: leader.0, way: pending.way };
@@ -130,7 +157,7 @@ impl Replies {
         Some(sent)
     }
 
-    /// Notes that it is not known what became of proposals.
+    /// Records why the outcome of `proposals` is uncertain.
     pub(crate) fn doubt(&self, proposals: impl IntoIterator<Item = u64>, doubt: Doubt) {
         let mut pending = self.lock();
         for proposal in proposals {
@@ -140,7 +167,8 @@ impl Replies {
         }
     }
 
-    /// Has later proposals take a new way, since this one is lost. `false` if they do already.
+    /// Starts a new connection epoch after the loss of `conn_epoch`. Returns `false` if a newer one
+    /// has already started.
     pub(crate) fn lose(&self, way: u64) -> bool {
         let mut pending = self.lock();
         let is_news = pending.way == way;
@@ -148,14 +176,14 @@ impl Replies {
         is_news
     }
 
-    /// Whether a caller waits for a proposal that was sent by an older way.
+    /// Returns whether any pending proposal belongs to an older connection epoch.
     pub(crate) fn are_in_doubt(&self) -> bool {
         let pending = self.lock();
         pending.waiting.values().any(|it| it.sent.is_some_and(|sent| sent.way < pending.way))
     }
 
-    /// Answers the proposal, if its caller still waits and it has not been sent anew since: what a
-    /// former leader says of it then means nothing.
+    /// Resolves a proposal that is still pending in send epoch `sent`. A late response from a
+    /// former leader is ignored if the proposal has been resent since.
     pub(crate) fn settle(&self, proposal: u64, sent: Option<Sent>, fate: Fate) {
         let mut pending = self.lock();
         if pending.waiting.get(&proposal).is_none_or(|waiting| waiting.sent != sent) {
@@ -164,13 +192,13 @@ impl Replies {
         let waiting = pending.waiting.remove(&proposal);
         drop(pending);
         if let Some(waiting) = waiting {
-            // The caller may have given up meanwhile.
+            // The caller may have cancelled.
             let _ = waiting.caller.send(fate);
         }
     }
 
-    /// Hands out the replies of applied commands that this process proposed, and tells callers
-    /// whose proposals can't be applied any more.
+    /// Delivers the replies of applied commands that this process proposed, then seals the send
+    /// epochs that these entries supersede.
     pub(crate) fn applied(&self, outcomes: Vec<Outcome>) {
         let mut upto = Sent::default();
         for outcome in outcomes {
@@ -191,7 +219,7 @@ impl Replies {
         self.seal(upto);
     }
 
-    /// Nothing that was sent before `upto` can be applied any more.
+    /// Resolves all proposals sent before `upto`, which can no longer be applied.
     fn seal(&self, upto: Sent) {
         let mut pending = self.lock();
         if upto <= pending.sealed {
@@ -208,15 +236,15 @@ impl Replies {
         }
     }
 
-    /// Notes that a snapshot has replaced the state. The waits go on: a proposal may still be
-    /// refused, or be applied after the snapshot.
+    /// Records that a snapshot was installed. Proposals stay pending, because they may still be
+    /// rejected or be applied after the snapshot.
     pub(crate) fn replaced(&self) {
         for waiting in self.lock().waiting.values_mut() {
             waiting.may_be_hidden |= waiting.sent.is_some();
         }
     }
 
-    /// Ends all waits: what became of the pending proposals will never be known here.
+    /// Resolves every pending proposal as [`ProposalOutcome::Unknown`].
     pub(crate) fn forget_all(&self) {
         let waiting = std::mem::take(&mut self.lock().waiting);
         for waiting in waiting.into_values() {
@@ -229,11 +257,11 @@ impl Replies {
     }
 
     fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.0.pending.lock().expect("no code panics while it holds this lock")
+        self.0.pending.lock().expect("lock poisoned")
     }
 }
 
-/// A wait for one proposal.
+/// Receives the outcome of one proposal.
 pub(crate) struct Waiter {
     replies: Replies,
     proposal: u64,
@@ -245,7 +273,7 @@ impl Waiter {
         (&mut self.fate).await.unwrap_or(Fate::Unknown)
     }
 
-    /// Why there is no fate yet, if something has gone wrong.
+    /// Returns the failure, if any, that is delaying the outcome.
     pub(crate) fn doubt(&self) -> Option<Doubt> {
         self.replies.lock().waiting.get(&self.proposal)?.doubt
     }

@@ -1,19 +1,19 @@
-//! What a request costs of the quota, in bytes: etcd's formula.
+//! The quota cost of a request in bytes, by etcd's formula.
 
 use crate::state_machine::txn_takes_space;
 use base::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 
-/// What a key costs besides its bytes.
+/// Cost of a key in addition to its key and value bytes.
 const KEY: u64 = 256;
 
-/// What a lease costs.
+/// Cost of a lease grant.
 pub const LEASE: u64 = 64;
 
 pub fn put(request: &PutRequest) -> u64 {
     KEY + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// The dearer branch; 0 for a transaction that needs no space.
+/// Returns the cost of the more expensive branch, or 0 if the transaction needs no space.
 pub fn txn(request: &TxnRequest) -> u64 {
     if txn_takes_space(request) { both(request) } else { 0 }
 }

@@ -1,9 +1,9 @@
-//! A reserve of free space on the disks of the data and of the log.
+//! The free space reserve on the data and log disks.
 //!
-//! A log or a store that meets a full disk can't go on, and the member ends. So it says that it has
-//! no space while there still is some: enough for what is in memory, for the log's next segments
-//! and for the deletions that make space. Other programs may fill the disk as well, faster than it
-//! is checked; against them a file holds a part of the reserve, which is given up last.
+//! A write to a full disk is fatal. A member therefore reports NOSPACE while a reserve remains,
+//! large enough for unflushed data, the next log segments, and the deletions that free space. Other
+//! processes may fill the disk between checks, so part of the reserve is preallocated as a ballast
+//! file, which is released as a last resort.
 
 use std::{
     fs::{self, OpenOptions},
@@ -17,32 +17,32 @@ use tracing::{info, warn};
 
 use crate::storage::{free_bytes, total_bytes};
 
-/// The reserve of a large disk: room for a RocksDB compaction that is under way, and for flushes
-/// and log segments beside it. [`crate::storage::Unit`] has their sizes.
+/// Default reserve on a large disk: enough for a running RocksDB compaction plus concurrent flushes
+/// and log segments. See [`crate::storage::Unit`] for their sizes.
 const RESERVE_BYTES: u64 = 512 << 20;
 
-/// On a small disk the reserve is one part in this many.
+/// On a small disk, the default reserve is the disk size divided by this.
 const RESERVE_SHARE: u64 = 8;
 
-/// Bytes that deleting and compacting write for each row of the store before any is freed: a
-/// tombstone revision, and RocksDB's deletion markers. The default reserve grows by this.
+/// Bytes written per row by deletion and compaction before any space is freed: a tombstone revision
+/// and RocksDB's own tombstones. Added to the default reserve for each row.
 const DELETION_BYTES_PER_ROW: u64 = 64;
 
-/// The file's part of the reserve: one in this many, and at most one segment of the log.
+/// The ballast is the reserve divided by this, capped at the size of one log segment.
 const HELD_SHARE: u64 = 4;
 const HELD_BYTES_MAX: u64 = 64 << 20;
 
-/// The file that holds space.
+/// Name of the ballast file.
 const FILE: &str = "reserve";
 
-/// How much room a disk has.
+/// The free space on a disk, relative to its reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Room {
     /// Less than the reserve.
     Low,
-    /// More, but too little for the alarm to disarm itself.
+    /// More than the reserve, but too little to disarm the alarm automatically.
     Between,
-    /// About twice the reserve.
+    /// About twice the reserve, or more.
     Enough,
 }
 
@@ -50,19 +50,19 @@ pub(super) enum Room {
 pub(super) struct Disk {
     dir: PathBuf,
     reserve: u64,
-    /// Whether the reserve also covers deleting all keys, and how many bytes that takes.
+    /// Extra reserve for deleting all keys. `None` if the reserve does not cover that.
     for_deletions: Option<u64>,
-    /// Bytes that the file has.
+    /// Size of the ballast file.
     held: u64,
-    /// Whether the file system can hold space at all.
+    /// False once the file system has failed to preallocate.
     holds: bool,
-    /// Free bytes at the last look; `None` if they could not be read.
+    /// Free bytes at the last refresh; `None` if the query failed.
     free: Option<u64>,
 }
 
 impl Disk {
-    /// The disks of these places, the store's first, each once; `reserve_bytes` as
-    /// `--disk-reserve-bytes` has it. One that can't be asked is not watched.
+    /// Returns the distinct disks of `paths`, the store's first. `reserve_bytes` is the value of
+    /// `--disk-reserve-bytes`. Skips disks that cannot be queried.
     pub(super) fn all(places: &[PathBuf], reserve_bytes: i64) -> Vec<Disk> {
         let mut devices = Vec::new();
         let mut disks = Vec::new();
@@ -101,20 +101,20 @@ impl Disk {
         self.reserve + self.for_deletions.unwrap_or(0)
     }
 
-    /// Bytes that are free beyond the reserve now; `None` if the disk can't be asked.
+    /// Queries the free bytes above the reserve. Returns `None` if the query fails.
     pub(super) fn usable_now(&self) -> Option<u64> {
         Some(free_bytes(&self.dir).ok()?.saturating_sub(self.reserve()))
     }
 
-    /// Whether it has less than [`Room::Enough`] now; `false` if the disk can't be asked.
+    /// Queries whether free space is below [`DiskSpace::Enough`]. Returns `false` if that fails.
     pub(super) fn is_nearly_full_now(&self) -> bool {
         self.usable_now().is_some_and(|usable| usable < self.reserve)
     }
 
-    /// At the last look.
+    /// Returns the space level as of the last refresh.
     pub(super) fn room(&self) -> Room {
         match self.free {
-            // A disk that can't be asked is no reason for an alarm.
+            // A failed query must not raise an alarm.
             None => Room::Between,
             Some(free) if free < self.reserve() => Room::Low,
             Some(free) if free < self.reserve() + self.reserve => Room::Between,
@@ -122,12 +122,12 @@ impl Disk {
         }
     }
 
-    /// Notes the number of rows in the store.
+    /// Resizes the deletion reserve for a store of `rows` rows.
     pub(super) fn set_rows(&mut self, rows: u64) {
         self.for_deletions = self.for_deletions.map(|_| rows * DELETION_BYTES_PER_ROW);
     }
 
-    /// Looks how much is free, and gives up or takes back what the file holds.
+    /// Samples the free space, and releases or allocates the ballast accordingly.
     pub(super) fn look(&mut self) {
         self.free = free_bytes(&self.dir).ok();
         let Some(free) = self.free else { return };
@@ -141,8 +141,8 @@ impl Disk {
 
     fn give_up(&mut self) {
         match fs::remove_file(self.dir.join(FILE)) {
-            Ok(()) => warn!(bytes = self.held, "gave up the space that was held for a full disk"),
-            Err(error) => warn!(%error, "could not give up the space held for a full disk"),
+            Ok(()) => warn!(bytes = self.held, "released reserved disk space"),
+            Err(error) => warn!(%error, "failed to release reserved disk space"),
         }
         self.held = 0;
     }
@@ -151,12 +151,12 @@ impl Disk {
         match hold(&self.dir.join(FILE), bytes) {
             Ok(()) => {
                 self.held = bytes;
-                info!(bytes, "holding space for the day when the disk is full");
+                info!(bytes, "preallocated reserved disk space");
             }
-            // A file system that can't promise space: the watch alone must do.
+            // Without preallocation, rely on monitoring alone.
             Err(error) => {
                 (self.held, self.holds) = (0, false);
-                info!(%error, "this file system holds no space for later");
+                info!(%error, "file system cannot preallocate reserved disk space");
             }
         }
     }
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn a_log_elsewhere_has_a_disk_of_its_own() {
         let (data, log) = (tempfile::tempdir().unwrap(), Path::new("/dev/shm"));
-        // No disk is this large: nothing is held on it.
+        // The reserve exceeds any disk, so no ballast is allocated.
         let disks = disks(&[data.path(), log], i64::MAX / 4);
         assert_eq!(disks.iter().map(Disk::dir).collect::<Vec<_>>(), [data.path(), log]);
         assert!(disks.iter().all(|disk| disk.room() == Room::Low));

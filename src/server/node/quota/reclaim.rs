@@ -1,4 +1,4 @@
-//! Reclaiming the space of compacted revisions: on request, and before the alarm is raised.
+//! Defragmentation: reclaims the space of compacted revisions, on request or to avoid an alarm.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -13,15 +13,15 @@ use crate::{
 };
 use base::types::Revision;
 
-/// One part in this many of the files' size is allowed for deletion markers that are rewritten.
+/// The file size divided by this is the allowance for RocksDB tombstones that are rewritten.
 const MARKERS_SHARE: u64 = 16;
 
 impl Space {
-    /// Gives back the space of deleted data, and returns when that is done. Requests are served
-    /// meanwhile. It is completed even if the caller is cancelled.
+    /// Reclaims the space of deleted data and waits for completion. Does not block other requests,
+    /// and continues if the caller is cancelled.
     ///
     /// # Errors
-    /// The disk has too little room to rewrite the files, or fails.
+    /// Fails on an I/O error, or if the disk has too little space to rewrite the files.
     pub async fn defragment(&self) -> Result<(), Error> {
         let space = self.clone();
         uncancelled(async move {
@@ -52,7 +52,7 @@ impl Space {
         self.0.defragmentations.fetch_sub(1, Ordering::Relaxed);
         if !done? {
             warn!(
-                "long reads keep the files that were replaced, and the disk has no room for more"
+                "cannot defragment: disk space is low and long-running reads pin obsolete files"
             );
             return Err(Error::NoRoomToDefragment);
         }
@@ -75,7 +75,7 @@ impl Space {
         Ok(())
     }
 
-    /// Gives back the space of deleted data if it is at least `threshold_bytes`.
+    /// Defragments if that would free at least `threshold_bytes`.
     pub async fn defragment_at_start(&self, threshold_bytes: u64) {
         let sizes = self.0.storage.sizes();
         if sizes.on_disk.saturating_sub(sizes.in_use) < threshold_bytes {
@@ -86,22 +86,22 @@ impl Space {
                 "Skipping defragmentation"
             );
         } else if let Err(error) = self.defragment().await {
-            warn!(%error, "could not give back space at the start");
+            warn!(%error, "failed to defragment at startup");
         }
     }
 
-    /// Defragmentations under way.
+    /// Returns the number of defragmentations in progress.
     pub fn defragmentations(&self) -> i64 {
         self.0.defragmentations.load(Ordering::Relaxed)
     }
 
-    /// Has `count` called with the time that each defragmentation takes.
+    /// Registers a callback that receives the duration of each defragmentation.
     pub fn count_defragmentations(&self, count: impl Fn(Duration) + Send + Sync + 'static) {
         *self.0.defragmented.lock().expect(UNPOISONED) = Some(Box::new(count));
     }
 
-    /// Returns once compacted revisions take no space. `false` if there are none, or that has
-    /// failed. Files are rewritten at most once for each compaction.
+    /// Waits until the space of compacted revisions is reclaimed. Returns `false` if nothing is
+    /// compacted or reclaiming failed. Rewrites files at most once per compaction.
     pub(super) async fn reclaim_compacted(&self) -> bool {
         let Some(floor) = self.compaction_floor() else { return false };
         let space = self.clone();
@@ -113,7 +113,7 @@ impl Space {
             space.0.reader.compacted(floor).await?;
             *space.0.reclaimed.lock().expect(UNPOISONED) = Some(floor);
             let done = space.rewrite_files().await;
-            done.inspect_err(|error| warn!(%error, "could not reclaim compacted revisions"))
+            done.inspect_err(|error| warn!(%error, "failed to reclaim compacted revisions"))
         });
         reclaiming.await.is_ok()
     }
@@ -122,7 +122,7 @@ impl Space {
         Head::read(&self.0.storage.snapshot()).ok()?.floor
     }
 
-    /// Rewriting needs room for one step, or for all rows that remain if that is less.
+    /// Checks that there is space for one compaction step, or for all live rows if that is less.
     async fn check_room_to_defragment(&self) -> Result<(), Error> {
         let Some(dir) = self.0.places.first() else { return Ok(()) };
         let files = self.0.storage.file_bytes();
@@ -130,14 +130,14 @@ impl Space {
         let Some(free) = free_bytes(dir).ok().filter(|free| *free < step) else { return Ok(()) };
         let (storage, markers) = (self.0.storage.clone(), files / MARKERS_SHARE);
         if !off_thread(move || rows_fit(&storage, free.saturating_sub(markers))).await? {
-            warn!(free, needed = step, "the disk has no room to rewrite the files");
+            warn!(free, needed = step, "not enough disk space to defragment");
             return Err(Error::NoRoomToDefragment);
         }
         Ok(())
     }
 }
 
-/// Whether the rows that have not been removed take at most `room` bytes before compression.
+/// Returns whether the live rows take at most `capacity` bytes uncompressed.
 fn rows_fit(storage: &Storage, mut room: u64) -> Result<bool, storage::Error> {
     let snapshot = storage.snapshot();
     for chunk in snapshot.export() {

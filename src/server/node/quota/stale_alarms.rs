@@ -1,4 +1,4 @@
-//! The alarms of members that were removed.
+//! Cleanup of alarms raised by members that have since been removed.
 
 use tracing::{info, warn};
 
@@ -7,14 +7,14 @@ use crate::{membership::Members, raft::Raft};
 use base::proto::etcdserverpb::alarm_request::AlarmAction;
 
 impl Space {
-    /// Deactivates them if this member leads. It proposes the command that an operator would, so
-    /// members of all releases apply it alike.
+    /// Deactivates the alarms of removed members, if this member is the leader. Uses the same
+    /// command as an operator would, so that all releases apply it identically.
     pub(super) async fn disarm_removed(&self, raft: &Raft) {
         let alarms = self.0.alarms.borrow().clone();
         if !raft.leads() || alarms.iter().next().is_none() {
             return;
         }
-        // A store that can't be read also fails the next write, and that ends the member.
+        // Safe to ignore: an unreadable store also fails the next write, which is fatal.
         let Ok(members) = Members::read(&self.0.storage.snapshot()) else { return };
         let stale: Vec<_> = alarms.iter().filter(|it| members.is_removed(it.member)).collect();
         for alarm in stale {
@@ -22,7 +22,7 @@ impl Space {
             match self.propose(AlarmAction::Deactivate, alarm).await {
                 Ok(()) => info!(%member, %kind, "deactivated the alarm of a removed member"),
                 Err(error) => {
-                    warn!(%member, %error, "could not deactivate the alarm of a removed member");
+                    warn!(%member, %error, "failed to deactivate alarm of removed member");
                 }
             }
         }

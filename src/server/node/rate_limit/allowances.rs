@@ -1,6 +1,6 @@
-//! What one tenant may spend at this member beside its budget, in each lane.
+//! Allowances: the per-priority capacity that a tenant has at this member on top of its budget.
 //!
-//! Lanes have separate buckets, so that a tenant's deletions or locks can't delay its heartbeats.
+//! Each priority has its own bucket, so a tenant's deletions or locks cannot delay its heartbeats.
 
 use std::{
     collections::HashSet,
@@ -16,16 +16,17 @@ use base::{
     rate_limit::HEARTBEATS,
 };
 
-/// Request units a second of a small allowance, at least: the leader elections of 80 controllers.
+/// Minimum rate of a small allowance in RU/s: enough for the leader elections of 80 controllers.
 const RATE_MIN: u32 = 500;
 
-/// Beyond that it is one part in this many of the tenant's budget.
+/// Above the minimum, a small allowance is the tenant's budget divided by this.
 const BUDGET_SHARE: u32 = 4;
 
-/// Seconds of an allowance that can be spent at once, as when a control plane restarts.
+/// Burst capacity of an allowance in seconds, for example for a control plane restart.
 const STOCK_SECS: f64 = 4.0;
 
-/// A node's Lease is read or renewed at most once in this time. Kubelets renew every 10 s.
+/// A node's Lease gets its priority for one read and one renewal per interval. Kubelets renew every
+/// 10 s.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Allowances {
@@ -40,7 +41,7 @@ impl Allowances {
         Allowances { buckets, renewed: Mutex::new((Instant::now(), HashSet::new())) }
     }
 
-    /// Sets the rates. A tenant without a budget has no bounds.
+    /// Sets the rates. A tenant without a budget is unlimited.
     pub(super) fn configure(&self, budgets: &Budgets, container: &Container) {
         let small = RATE_MIN.max(container.own() / BUDGET_SHARE);
         let elections = if budgets.heartbeats > 0 { budgets.heartbeats } else { small };
@@ -57,12 +58,12 @@ impl Allowances {
         }
     }
 
-    /// `None` for [`Lane::Ordinary`].
+    /// Returns the bucket for `priority`, or `None` for [`Priority::Normal`].
     pub(super) fn of(&self, lane: Lane) -> Option<&Bucket> {
         self.buckets.get(lane as usize)
     }
 
-    /// Whether no request with this hash has come in the current interval.
+    /// Records `hash`, and returns whether it is new in the current interval.
     pub(super) fn is_first_renewal(&self, hash: u64) -> bool {
         let mut renewed = self.renewed.lock().unwrap_or_else(PoisonError::into_inner);
         if renewed.0.elapsed() >= RENEWAL_INTERVAL {

@@ -1,8 +1,8 @@
-//! Divides the price of a request among the tenants whose keys it has touched.
+//! Splits the cost of a request among the tenants whose keys it touched.
 //!
-//! Each tenant pays the list price of its part, or the price of the work on its keys if that is
-//! more. For example, `get /shop --prefix --limit 1 --sort-by VALUE` reads 50,000 values of the
-//! tenant `/shop/` and returns one. The list price is 2.74; `/shop/` pays some 14,000 for the work.
+//! Each tenant pays the nominal cost of its part, or the cost of the measured work on its keys if
+//! that is higher. For example, `get /shop --prefix --limit 1 --sort-by VALUE` reads 50,000 values
+//! of tenant `/shop/` and returns one. The nominal cost is 2.74 RU; the work costs about 14,000 RU.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +12,21 @@ use super::tenants::Payers;
 use crate::storage::metering::Work;
 use base::rate_limit::cost::{self, Item, REPLACE, Units};
 
-/// Hundredths of a unit for each kind of [`Work`], by its CPU time beside that of a get.
+/// Cost of each kind of [`Work`] in hundredths of an RU, from its CPU time relative to a get.
 const SCAN: u64 = 200;
 const ROW: u64 = 5;
 const SEEK: u64 = 20;
 const KIB_READ: u64 = 10;
 const KIB_WRITTEN: u64 = 200;
 
-/// One tenant's part of a request.
+/// One tenant's part of the cost of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) price: Units,
     pub(super) keys_deleted: u64,
 }
 
-/// The parts by tenant. `work` is by a key of the segment where it was done.
+/// Returns the costs by tenant index. Each entry of `work` has a key of the segment it was done in.
 pub(super) fn divide(
     payers: &Payers,
     items: &[Item],
@@ -37,7 +37,7 @@ pub(super) fn divide(
     let mut lines: BTreeMap<usize, Line> = BTreeMap::new();
     for item in items {
         let tenants = payers.of(item.keys.as_ref());
-        // Equal parts if nothing was measured, as for a request that a source has answered.
+        // Split evenly if no work was measured, as when a source cluster served the request.
         let weights = tenants.iter().map(|at| done.get(at).map_or(0, weight) * 1000 + 1);
         let total: u128 = weights.clone().sum();
         for (at, weight) in tenants.iter().zip(weights) {
@@ -55,14 +55,14 @@ pub(super) fn divide(
     lines
 }
 
-/// The price of work. That of a deletion includes finding the key.
+/// Returns the cost of measured work. The cost of a deletion includes finding the key.
 pub(super) fn of_work(work: &Work) -> Units {
     let bytes = (KIB_READ * work.bytes_read + KIB_WRITTEN * work.bytes_written) / 1024;
     let reading = SCAN * work.scans + ROW * work.rows + SEEK * work.seeks;
     Units((reading + bytes).max(REPLACE * work.keys_deleted))
 }
 
-/// A tenant's weight in the list price of a range that it shares with others.
+/// Returns a tenant's weight for splitting the nominal cost of a range that spans tenants.
 fn weight(work: &Work) -> u128 {
     let listed = cost::listed(true, work.rows as usize, work.bytes_read as usize);
     u128::from(listed.0 + REPLACE * work.keys_deleted)
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use crate::node::rate_limit::tenants::Tenants;
 
-    /// The prices for `a/`, `b/` and all other keys.
+    /// Returns the costs for `a/`, `b/` and all other keys.
     fn prices(items: &[(&'static str, &'static str, u64)], rows: [u64; 2]) -> [u64; 3] {
         let budgets = r#"{"containers": [{"name": "a", "prefixes": ["a/"], "throughput": 400},
             {"name": "b", "prefixes": ["b/"], "throughput": 400}]}"#;

@@ -1,12 +1,13 @@
-//! One request's way through the buckets of its tenants: an advance from each before it starts, and
-//! the settlement when its price is known.
+//! Charges a request to its tenants: an advance from each bucket before it runs, and a settlement
+//! once its cost is known.
 //!
 //! Invariants:
 //!
-//! 1. A request that gives up while it waits costs nothing.
-//! 2. A request that is dropped later costs its advance, or its work so far if that is more.
-//! 3. An allowance pays at most [`SMALL`] for a request. The budget pays the rest; if the request
-//!    has passed its queue, the lane also closes for as long as the budget needs for that.
+//! 1. A request that is cancelled while queued costs nothing.
+//! 2. A request that is cancelled later costs its advance, or its work so far if that is more.
+//! 3. An allowance pays at most [`SMALL_COST`] per request, and the budget pays the rest. If the
+//!    request bypassed the budget's queue, the allowance is also blocked for as long as the budget
+//!    takes to cover that excess.
 
 use std::collections::BTreeMap;
 
@@ -23,23 +24,23 @@ use super::{
 use crate::{node::Error, storage::metering::Meter};
 use base::rate_limit::cost::{Item, ONE, REPLACE, Units};
 
-/// The price up to which a request is small: an update of 4 KiB costs 36.
+/// Maximum cost of a small request: 50 RU. A 4 KiB update costs 36 RU.
 const SMALL: Units = Units(5000);
 
-/// The advance from an allowance for a scan, which limits how many start at once.
+/// The advance that a scan takes from an allowance. Limits how many scans start at once.
 const SMALL_SCAN: f64 = 10.0;
 
-/// What is known of a request when it asks for its turn.
+/// The properties of a request that are known at admission.
 pub(super) struct Demand {
     pub(super) method: Method,
     pub(super) lane: Lane,
     pub(super) estimate: Vec<Item>,
     pub(super) floor: Units,
-    /// A hash of its connection, and the bytes that it holds while it waits.
+    /// The connection hash, and the bytes that the request holds while queued.
     pub(super) queued_as: (u64, usize),
 }
 
-/// A request that has passed the rate limits, to be told what it has cost.
+/// An admitted request whose actual cost has yet to be settled.
 pub struct Charge {
     payers: Payers,
     method: Method,
@@ -47,7 +48,7 @@ pub struct Charge {
     floor: Units,
     connection: u64,
     meter: Meter,
-    /// By tenant.
+    /// Keyed by tenant index.
     shares: BTreeMap<usize, Share>,
     stage: Stage,
 }
@@ -56,23 +57,23 @@ pub struct Charge {
 enum Stage {
     Waiting,
     Running,
-    /// A stream may have more to pay.
+    /// Settled at least once. A stream may pay again.
     Paid,
 }
 
-/// What a request has to do with one tenant.
+/// The part of a request that is charged to one tenant.
 #[derive(Clone, Copy, Default)]
 struct Share {
     estimate: Units,
     is_scan: bool,
     source: Source,
-    /// Units that were drawn from the source and are not settled yet.
+    /// Units taken from `source` and not yet settled.
     advance: f64,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Source {
-    /// It is only counted.
+    /// Recorded in the metrics only.
     #[default]
     Nothing,
     Budget,
@@ -82,10 +83,10 @@ enum Source {
 }
 
 impl Charge {
-    /// Waits for each tenant whose keys the request may touch.
+    /// Waits for tokens from every tenant whose keys the request may touch.
     ///
     /// # Errors
-    /// The queue of one of them is full.
+    /// Fails if a tenant's queue is full.
     pub(super) async fn acquire(payers: Payers, demand: Demand) -> Result<Charge, Error> {
         let Demand { method, lane, mut estimate, floor, queued_as } = demand;
         if estimate.is_empty() {
@@ -116,17 +117,17 @@ impl Charge {
         Ok(charge)
     }
 
-    /// Work that is measured with this is added to the next payment.
+    /// Returns a meter whose measured work is added to the next payment.
     pub fn meter(&self) -> Meter {
         self.meter.clone()
     }
 
-    /// Counts the request under another method than that of its message.
+    /// Overrides the method under which the request is counted.
     pub fn count_as(&mut self, method: Method) {
         self.method = method;
     }
 
-    /// Pays for the request, or for the next part of a stream. Returns the price.
+    /// Pays for the request, or for the next part of a stream. Returns the cost.
     pub fn pay(&mut self, items: &[Item]) -> Units {
         let mut lines = attribution::divide(&self.payers, items, &self.meter.take());
         let total: Units = lines.values().map(|line| line.price).sum();
@@ -138,7 +139,7 @@ impl Charge {
         total + missing
     }
 
-    /// Waits until a stream may go on. One that has begun is not refused.
+    /// Waits until a stream may continue. A stream that has started is never rejected.
     pub async fn go_on(&self) {
         let waiting = self.shares.iter().filter(|(_, share)| share.source == Source::Budget);
         for (at, _) in waiting {
@@ -155,13 +156,13 @@ impl Charge {
             lines.entry(*at).or_default();
         }
         for (at, line) in lines {
-            // It was not named in the request, as the tenant of a revoked lease's keys is not.
+            // The request may not have named this tenant, as with the keys of a revoked lease.
             let unforeseen = Share { source: Source::Budget, ..Share::default() };
             let (tenant, share) =
                 (self.payers.tenant(at), self.shares.entry(at).or_insert(unforeseen));
             let (advance, mut own) = (std::mem::take(&mut share.advance), line.price);
             let mut requests = u64::from(is_first && line.price > Units(0));
-            // The writes of the deleted keys have paid; so has a comparison for each.
+            // Deleting a key, with one comparison, was paid for when the key was written.
             let freed = if self.lane == Lane::Deletion { line.keys_deleted } else { 0 };
             let owed = Units(line.price.0.saturating_sub(freed * (REPLACE + ONE.0)));
             match share.source {
@@ -201,8 +202,8 @@ fn pay_by_allowance((tenant, lane): (&Tenant, Lane), (owed, advance): (Units, f6
 }
 
 impl Share {
-    /// Draws the advance from the lane's allowance or from the budget, whichever has it first.
-    /// Without `queued_as`, it is only counted that the request would wait.
+    /// Takes the advance from the allowance or the budget, whichever has tokens first. Without
+    /// `flow` (observe mode), only records that the request would have been throttled.
     async fn draw(
         self,
         (tenant, heartbeats): (&Tenant, &Tenant),

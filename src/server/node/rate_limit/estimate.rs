@@ -1,4 +1,4 @@
-//! What is known about the price of a request before it is carried out.
+//! Cost estimates for requests, computed before execution.
 
 use prost::Message;
 
@@ -13,20 +13,20 @@ use base::{
     rate_limit::cost::{self, Item, ONE, Units},
 };
 
-/// Hundredths of a unit for replicating a command, whatever it changes, and for each of its KiB.
+/// Cost of replicating a command, in hundredths of an RU: a fixed part and a part per KiB.
 const COMMAND: u64 = 290;
 const COMMAND_KIB: u64 = 200;
 
-/// The same for each KiB of another request.
+/// Cost per KiB of an unreplicated request, in hundredths of an RU.
 const REQUEST_KIB: u64 = 20;
 
-/// The same for decoding and checking an operation of a transaction, in either branch.
+/// Cost of decoding and validating one operation in either txn branch, in hundredths of an RU.
 const OPERATION: u64 = 20;
 
-/// Keys up to which a transaction is short. Kubernetes' name three, those of locks five.
+/// Maximum keys in a short transaction. Kubernetes transactions name 3 keys, lock transactions 5.
 const SHORT_KEYS: usize = 6;
 
-/// The label under which a request is counted.
+/// The metric label under which a request is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     Range,
@@ -39,27 +39,27 @@ pub enum Method {
     Lease,
 }
 
-/// The names of [`Method`], in its order.
+/// The label values of [`Method`], in declaration order.
 pub(super) const METHODS: [&str; 8] =
     ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Compact", "Watch", "Lease"];
 
-/// A request that has a price.
+/// A request that is subject to rate limiting.
 pub trait Priced: Message + Sized {
     const METHOD: Method;
 
     fn lane(&self) -> Lane;
 
-    /// All operations that it may run, each at the least that it costs.
+    /// Returns every operation that the request may run, each at its minimum cost.
     fn estimate(&self) -> Vec<Item> {
         vec![Item::without_keys(ONE)]
     }
 
-    /// What it costs even if it fails, or finds nothing to do.
+    /// Returns the cost that is charged even if the request fails or has no effect.
     fn floor(&self) -> Units {
         floor(self, false)
     }
 
-    /// Whether it touches only a few single keys.
+    /// Returns whether the request touches only a few individual keys.
     fn is_short(&self) -> bool {
         true
     }
@@ -144,7 +144,7 @@ impl Priced for TxnRequest {
     }
 }
 
-/// The operations of both branches, with the comparisons and operations of nested transactions.
+/// Counts the operations of both branches, plus the comparisons and operations of nested txns.
 fn operations(txn: &TxnRequest) -> u64 {
     let each = txn.success.iter().chain(&txn.failure).map(|it| match &it.request {
         Some(Request::RequestTxn(nested)) => 1 + nested.compare.len() as u64 + operations(nested),

@@ -1,5 +1,5 @@
-//! Storage limits outside of the state machine: the count that a new limit starts with, and an
-//! early refusal, so that a write that can't succeed neither waits nor enters the log.
+//! Prefix quota support outside the state machine: counts the initial usage of a new quota, and
+//! rejects over-quota writes early so that they neither queue nor enter the log.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,21 +21,21 @@ use base::{
     types::Format,
 };
 
-/// Time between two attempts to make the limits of an earlier release exact.
+/// Interval between attempts to make quotas set by an earlier release exact.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Throughput {
-    /// Whether applying enforces all limits that there are.
+    /// Returns whether the state machine enforces every prefix quota.
     pub(crate) fn are_limits_exact(&self) -> bool {
         let budgets = self.budgets();
         budgets.limits().is_empty()
             || budgets.counted.is_some() && self.0.parts.members.borrow().format >= Format::LIMITS
     }
 
-    /// Refuses a write that exceeds a limit in the current state.
+    /// Checks a write against the prefix quotas in the current state.
     ///
     /// # Errors
-    /// It does, or the current state can't be read.
+    /// Fails if the write would exceed a quota, or the state cannot be read.
     pub(crate) async fn check_limits(&self, write: Write<'_>) -> Result<(), Error> {
         let budgets = self.budgets();
         let mut is_limited = false;
@@ -49,7 +49,7 @@ impl Throughput {
         if !is_limited || self.predict(write, Freshness::Any).await.is_ok() {
             return Ok(());
         }
-        // This member may not have applied the deletion that has made room.
+        // This member may not yet have applied a deletion that freed space.
         self.predict(write, Freshness::Linearizable).await
     }
 
@@ -66,7 +66,7 @@ impl Throughput {
         rejection?.map_or(Ok(()), |rejection| Err(Error::Rejected(rejection)))
     }
 
-    /// What is stored under the prefixes of these limits now.
+    /// Counts the current usage under the prefixes of `quotas`.
     pub(super) async fn count(&self, wanted: Vec<Limit>) -> Result<LimitUsage, Error> {
         let view = self.0.parts.reader.view(Freshness::Linearizable).await?;
         let counted = off_thread(move || {
@@ -78,19 +78,19 @@ impl Throughput {
         Ok(counted.await?)
     }
 
-    /// Has the leader set limits again that applying does not enforce yet, once all members can.
-    /// Runs until Raft has ended.
+    /// On the leader, re-proposes quotas that the state machine does not enforce yet, once all
+    /// members support enforcement. Runs until Raft stops.
     pub(super) async fn upgrade_limits(&self) {
         let parts = &self.0.parts;
         let mut turns = while_leading::<()>(&parts.raft);
         let due = async || {
-            // An idle leader needs no timer for this.
+            // Block on the configuration, so that an idle leader runs no timer.
             let _ = parts.budgets.clone().wait_for(|_| !self.are_limits_exact()).await;
             sleep(UPGRADE_INTERVAL).await;
         };
         while turns.when(due()).await.is_some() {
             if !self.are_limits_exact() && parts.formats.require(Format::LIMITS).await.is_ok() {
-                // A failure is retried.
+                // A failure is retried on the next tick.
                 let _ = self.set(BudgetsSet::clone(&self.budgets())).await;
             }
         }
@@ -101,7 +101,7 @@ impl Throughput {
     }
 }
 
-/// What is under the prefix of each limit; empty if it has not been counted.
+/// Returns the usage under each quota's prefix. Empty if usage has not been counted.
 pub(super) fn stored(view: &View, budgets: &BudgetsSet) -> Result<Vec<Limit>, storage::Error> {
     let usage = prefix_quota::stored(view.keys().snapshot(), view.keys().revision(), budgets)?;
     let each = budgets.limits().iter().zip(usage.unwrap_or_default().prefixes);

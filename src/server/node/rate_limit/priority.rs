@@ -1,5 +1,6 @@
-//! Which requests pass their tenant's queue. They are recognised by their shape, which any client
-//! can imitate, so each lane has an allowance (`allowances.rs`).
+//! Classifies the requests that may bypass their tenant's queue. Classification goes by request
+//! shape, which any client can imitate, so each priority is limited by an allowance
+//! (`allowances.rs`).
 
 use prost::Message;
 
@@ -11,20 +12,20 @@ use base::proto::etcdserverpb::{
     request_op::Request,
 };
 
-/// Bytes of a request, or of the value that it reads, up to which it can be a heartbeat or part of
-/// an election. A Lease object has about 600, and 2,000 if it is encrypted by a KMS.
+/// Maximum size of a heartbeat or election request, or of the value that it reads. A Lease object
+/// is about 600 bytes, or 2,000 with KMS encryption.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 
-/// A class of requests.
+/// The priority class of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// A read or an update of a Kubernetes node's existing Lease.
     NodeLease,
     /// Kubernetes' other Leases, its compaction key, and health checks.
     Heartbeat,
-    /// etcd's locks and elections, by the services or by a client library.
+    /// etcd locks and elections, through the gRPC services or a client library.
     Lock,
-    /// What frees space.
+    /// Requests that free space.
     Deletion,
     /// Granting or inspecting an etcd lease.
     Lease,
@@ -32,12 +33,12 @@ pub enum Lane {
     Stream,
     /// Reading recent history for a watcher.
     Replay,
-    /// Waits for the budget. It is last, so its number is that of the lanes with an allowance.
+    /// Has no allowance. Must be last: its discriminant is the number of allowances.
     Ordinary,
 }
 
 impl Lane {
-    /// Whether its requests are counted under `system/heartbeats`.
+    /// Returns whether these requests are counted under `system/heartbeats`.
     pub(super) fn is_heartbeat(self) -> bool {
         matches!(self, Lane::NodeLease | Lane::Heartbeat | Lane::Lock)
     }
@@ -48,7 +49,7 @@ pub(super) fn of_range(range: &RangeRequest) -> Lane {
         _ if range.encoded_len() > SMALL_BYTES => Lane::Ordinary,
         true if range.key == "health" || range.key.ends_with(b"/health") => Lane::Heartbeat,
         true => of_key(&range.key, true),
-        // Who holds a lock, or is ahead of the caller in its queue.
+        // A lookup of a lock's owner, or of the caller's predecessor in its queue.
         false if range.limit == 1 && range.sort_target() == SortTarget::Create => Lane::Lock,
         false => Lane::Ordinary,
     }
@@ -59,7 +60,7 @@ pub(super) fn of_put(put: &PutRequest) -> Lane {
 }
 
 fn of_compared_put(put: &PutRequest, compared: &[Compare]) -> Lane {
-    // Clients name their key in a lock or an election after their lease.
+    // Lock and election keys end in the lease id.
     let sign = if put.lease < 0 { "-" } else { "" };
     let name = || format!("/{sign}{:x}", put.lease.unsigned_abs());
     let exists = |it: &Compare| {
@@ -76,7 +77,7 @@ fn of_compared_put(put: &PutRequest, compared: &[Compare]) -> Lane {
     }
 }
 
-/// The lane that all operations share. Reading a key that is compared belongs to any lane.
+/// Returns the priority common to all operations, ignoring reads of compared keys.
 pub(super) fn of_txn(txn: &TxnRequest) -> Lane {
     let is_compared = |range: &RangeRequest| {
         range.range_end.is_empty() && txn.compare.iter().any(|it| it.key == range.key)
@@ -109,7 +110,7 @@ fn has_one_key(txn: &TxnRequest) -> bool {
     is_same
 }
 
-/// Kubernetes' keys are recognised by their end, since `--etcd-prefix` may be anything.
+/// Classifies Kubernetes keys by their last segments, since `--etcd-prefix` is arbitrary.
 fn of_key(key: &[u8], adds_no_key: bool) -> Lane {
     let mut parents = key.rsplit(|byte| *byte == b'/').skip(1);
     match (parents.next(), parents.next()) {
@@ -138,7 +139,7 @@ mod tests {
         Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
     }
 
-    /// As an API server changes a key that it has read at a revision.
+    /// Classifies the compare-and-swap that an API server sends for a key read at `revision`.
     fn lane(key: &'static str, revision: i64, then: Vec<Request>) -> Lane {
         let all =
             |all: Vec<Request>| all.into_iter().map(|it| RequestOp { request: Some(it) }).collect();

@@ -1,37 +1,38 @@
-//! What part of a tenant's budget is this member's, by what all members use.
+//! Computes this member's share of each tenant's budget from the cluster-wide usage.
 //!
-//! Whoever wants less than an equal part gets it, and the others divide the rest: so among the
-//! containers of a pool, and among the members of each container. Everybody reckons with wanting
-//! all that there is, so an idle one can begin at once; the others make room when they hear of it.
+//! Allocation is max-min fair, both among the containers of a pool and among the members of a
+//! container: a consumer that needs less than an equal share gets what it needs, and the others
+//! split the rest. Each member assumes that its own demand is unlimited, so an idle member can
+//! start immediately. The others reduce their shares at the next usage sync.
 
 use std::{collections::HashMap, time::Duration};
 
 use base::proto::throughput::{Budgets, Container, TenantUsage};
 
-/// For how many seconds a provisioned budget is kept that is not spent, and how many request units
-/// a second of that may be spent on top. Both are Cosmos DB's.
+/// Unused provisioned budget accumulates as burst credit for this many seconds, and may be spent at
+/// up to [`BURST_MAX`] extra RU/s. Both values match Cosmos DB.
 const CREDIT_SECS: f64 = 300.0;
 const BURST_MAX: f64 = 3000.0;
 
-/// A credit is spent within this many seconds at the soonest, so that the last of it is not
-/// overdrawn before the members have told each other.
+/// Minimum seconds over which the remaining credit is spent, so that it is not overdrawn between
+/// usage syncs.
 const BURST_SECS: f64 = 1.0;
 
-/// What a tenant uses at one member, or wants: request units a second.
+/// A tenant's consumption at one member in RU/s, and whether its demand is higher.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Use {
     pub(super) rate: f64,
     pub(super) is_hungry: bool,
 }
 
-/// A container with its use here and at each other member.
+/// A container's usage at this member and at each peer.
 pub(super) struct Uses<'a> {
     pub(super) container: &'a Container,
     pub(super) here: Use,
     pub(super) others: Vec<Use>,
 }
 
-/// Request units that containers have left unspent. Each member reckons them by itself.
+/// Burst credit by container, in RU. Each member computes it independently.
 #[derive(Default)]
 pub(super) struct Credits(HashMap<String, f64>);
 
@@ -48,7 +49,7 @@ impl Use {
 }
 
 impl Uses<'_> {
-    /// In the whole cluster.
+    /// Returns the cluster-wide usage.
     pub(super) fn total(&self) -> Use {
         let sum =
             |a: Use, b: &Use| Use { rate: a.rate + b.rate, is_hungry: a.is_hungry || b.is_hungry };
@@ -57,11 +58,11 @@ impl Uses<'_> {
 }
 
 impl Credits {
-    /// Reckons the time that has passed with these uses.
+    /// Accrues or spends credit for `time` at the given usage.
     pub(super) fn pass(&mut self, time: Duration, all: &[Uses<'_>]) {
         let credit = |uses: &Uses<'_>| {
             let (name, own) = (uses.container.full_name(), f64::from(uses.container.throughput));
-            // What is beyond that has come from the pool.
+            // Anything above the dedicated rate came from the pool.
             let spent = uses.total().rate.min(self.own(uses.container));
             let credit = self.0.get(&name).unwrap_or(&0.0) + (own - spent) * time.as_secs_f64();
             (name, credit.clamp(0.0, own * CREDIT_SECS))
@@ -69,7 +70,7 @@ impl Credits {
         self.0 = all.iter().map(credit).collect();
     }
 
-    /// This member's request units a second for each container; `None` without a budget.
+    /// Returns this member's rate in RU/s for each container; `None` means unlimited.
     pub(super) fn rates(&self, budgets: &Budgets, all: &[Uses<'_>]) -> Vec<Option<f64>> {
         let beyond = |uses: &Uses<'_>| (uses.total().wanted() - self.own(uses.container)).max(0.0);
         let beyond: Vec<f64> = all.iter().map(beyond).collect();
@@ -90,14 +91,15 @@ impl Credits {
         all.iter().enumerate().map(rate).collect()
     }
 
-    /// What a container has now without the pool.
+    /// Returns a container's current rate, including burst credit and excluding the pool.
     fn own(&self, container: &Container) -> f64 {
         let credit = self.0.get(&container.full_name()).filter(|_| container.throughput > 0);
         f64::from(container.own()) + credit.map_or(0.0, |it| (it / BURST_SECS).min(BURST_MAX))
     }
 }
 
-/// What one of this weight gets who wants all, beside others with what they want and their weights.
+/// Returns the weighted max-min share of `total` for a consumer with unlimited demand. `others`
+/// yields the (demand, weight) of its competitors.
 fn part(mut total: f64, weight: f64, others: impl Iterator<Item = (f64, f64)>) -> f64 {
     if weight == 0.0 {
         return 0.0;
@@ -133,7 +135,7 @@ mod tests {
         serde_json::from_str(budgets).unwrap()
     }
 
-    /// With what two other members use for each container.
+    /// Builds the usage of each container from that of two peers.
     fn uses(budgets: &Budgets, others: [[Use; 2]; 4]) -> Vec<Uses<'_>> {
         let uses = |(container, others): (_, [Use; 2])| Uses {
             container,

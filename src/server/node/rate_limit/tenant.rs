@@ -1,4 +1,4 @@
-//! One tenant at this member: its bucket, and what its requests have cost.
+//! Per-tenant state at this member: token buckets and usage statistics.
 
 use std::{
     collections::VecDeque,
@@ -33,12 +33,12 @@ pub(super) struct Tenant {
 
 #[derive(Default)]
 struct Kept {
-    /// The current one first, which is this many after the first.
+    /// Usage per minute, newest first. `minute` numbers the newest since the tenant's creation.
     minutes: VecDeque<MinuteOfUsage>,
     minute: u64,
-    /// What [`Bucket::read`] has said last.
+    /// The last result of [`TokenBucket::sample`].
     reading: (f64, bool),
-    /// What its scans have cost lately.
+    /// Moving average of the cost of scans.
     scan: Option<f64>,
 }
 
@@ -55,7 +55,7 @@ impl Tenant {
         })
     }
 
-    /// Ends a stretch of time for [`Tenant::usage`].
+    /// Ends a sampling interval and stores the result for [`Tenant::usage`].
     pub(super) fn read(&self, since: Duration) {
         let reading = self.bucket.read(since);
         self.kept().reading = reading;
@@ -68,8 +68,8 @@ impl Tenant {
         TenantUsage { name: self.name.clone(), rate, is_hungry, minutes }
     }
 
-    /// What a scan is taken to cost: as much as the last ones, and the first one all that there is.
-    /// Otherwise all that arrive together would pass.
+    /// Returns the estimated cost of a scan: the moving average, or the whole bucket for the first
+    /// scan. Without an estimate, all scans that arrive together would be admitted.
     pub(super) fn scan_estimate(&self) -> f64 {
         let recent = self.kept().scan;
         recent.unwrap_or_else(|| self.bucket.stock())
@@ -81,7 +81,7 @@ impl Tenant {
         kept.scan = Some(kept.scan.map_or(price.get(), |before| (before + price.get()) / 2.0));
     }
 
-    /// Adds to the metrics and to the current minute.
+    /// Records requests and their cost in the metrics and in the current minute.
     pub(super) fn count(&self, method: Method, requests: u64, price: Units) {
         self.meters.count(method as usize, requests, price.get());
         let minute = &mut self.kept().minutes[0];
@@ -94,7 +94,7 @@ impl Tenant {
         self.meters.throttled();
     }
 
-    /// With the current minute in front.
+    /// Locks the statistics and rotates them so that the current minute is first.
     fn kept(&self) -> MutexGuard<'_, Kept> {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.begun.elapsed().as_secs() / 60;

@@ -1,4 +1,4 @@
-//! Whose a request is.
+//! Maps callers and keys to tenants.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,30 +16,31 @@ use base::{
 const ADMINS: &str = "admins";
 const HEARTBEATS: &str = "heartbeats";
 
-/// The tenants of one version of the budgets.
+/// The tenants of one version of the rate limit configuration.
 pub(super) struct Tenants {
     pub(super) budgets: Budgets,
-    /// The containers of the budgets, then the default one if they lack it, admins and heartbeats.
+    /// The configured containers, then the default container if not configured, admins and
+    /// heartbeats.
     pub(super) list: Vec<(Container, Arc<Tenant>)>,
-    /// Positions in the list.
+    /// Indexes into `list`.
     users: HashMap<String, usize>,
     certificates: HashMap<String, usize>,
-    /// By segment: of the prefixes that cover it the longest with a budget, or else the longest.
+    /// The owner of each segment: the longest covering prefix that has a budget, else the longest.
     owners: Vec<Option<usize>>,
     pub(super) segments: Arc<Segments>,
     default: usize,
 }
 
-/// The tenants as they apply to one caller. A tenant is given by its position in the list.
+/// Resolves the tenants that pay for one caller's requests. Tenants are identified by index.
 #[derive(Clone)]
 pub(super) struct Payers {
     pub(super) tenants: Arc<Tenants>,
-    /// That of the user or of the certificate.
+    /// The tenant of the caller's user or certificate.
     caller: Option<usize>,
 }
 
 impl Tenants {
-    /// Tenants that there were before keep what they have used and owe.
+    /// Builds the tenants. Those that exist in `prev` keep their usage and debt.
     pub(super) fn new(
         budgets: Budgets,
         region: &str,
@@ -64,7 +65,7 @@ impl Tenants {
         };
         let admins =
             budgets.admins().into_iter().map(|name| (name.to_owned(), containers.len() - 2));
-        // Later ones win: root is no admin once it has a container.
+        // Later entries win: root stops being an admin once it is assigned to a container.
         let users = admins.clone().chain(positions(|it| &it.users)).collect();
         let certificates = admins.chain(positions(|it| &it.certificates)).collect();
         let mut prefixes = positions(|it| &it.prefixes);
@@ -103,7 +104,7 @@ impl Tenants {
         Payers { tenants: self, caller }
     }
 
-    /// The first that has a budget, or else the first. Admins have a budget without a bound.
+    /// Returns the first candidate with a budget, else the first. Admins have an unlimited budget.
     fn choose(&self, candidates: [Option<usize>; 2]) -> Option<usize> {
         let has_budget = |at: &usize| *at == self.list.len() - 2 || self.list[*at].0.has_budget();
         let mut all = candidates.into_iter().flatten();
@@ -116,14 +117,14 @@ impl Payers {
         &self.tenants.list[at].1
     }
 
-    /// Who pays for a key.
+    /// Returns the tenant that pays for `key`.
     pub(super) fn of_key(&self, key: &[u8]) -> usize {
         self.of_segment(self.tenants.segments.of(key))
     }
 
-    /// All who may pay for a range, each once and in the order of the list; never none.
+    /// Returns the tenants that may pay for a range: sorted, distinct and never empty.
     pub(super) fn of(&self, keys: Option<&KeyRange>) -> Vec<usize> {
-        // No prefix is empty, so nobody owns the first segment.
+        // Prefixes are non-empty, so the first segment has no owner.
         let segments = keys.map_or(0..1, |keys| self.tenants.segments.overlapping(keys));
         let mut all: Vec<usize> = segments.map(|segment| self.of_segment(segment)).collect();
         all.sort_unstable();

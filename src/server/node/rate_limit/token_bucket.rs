@@ -1,8 +1,9 @@
-//! What one tenant may still spend at this member, and the queue of those who wait for more.
+//! A token bucket with a fair wait queue, for one tenant at this member.
 //!
-//! A request passes while anything is left, and may leave a debt: what a read costs shows only
-//! afterwards. Connections that wait get equal parts by cost, each with its requests in order: a
-//! request's place is what its connection will have been given before it.
+//! A request is admitted while any tokens remain and may leave a debt, because the cost of a read
+//! is known only afterwards. Waiting requests use start-time fair queueing: each connection (flow)
+//! gets an equal share by cost and is served in order. A request's virtual start time is the cost
+//! that its flow will have been granted before it.
 
 use std::{
     collections::BTreeMap,
@@ -17,60 +18,61 @@ use tokio::{
 
 use crate::node::Error;
 
-/// For how long what is not spent here is kept, in seconds. More would let a client that goes from
-/// member to member spend more than the budget.
+/// Default capacity, in seconds of the rate. More would let a client exceed its budget by rotating
+/// between members.
 const STOCK_SECS: f64 = 0.25;
 
-/// Connections are told apart by so many hashes.
+/// Number of flows that connections are hashed into.
 const FLOWS: u64 = 1024;
 
-/// Bytes of a tenant's requests that may wait, each counted with what its call holds besides.
+/// Maximum bytes of queued requests. Each request also counts [`CALL_BYTES`] of overhead.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 const CALL_BYTES: usize = 4 << 10;
 
-/// The first in the queue sleeps for at least so long, and then all pass that are paid for. Writes
-/// that come together share their rounds of Raft and of the disk, and leave more to other tenants.
+/// Minimum sleep of the queue head, after which all requests that have tokens are released
+/// together. Batched writes share Raft rounds and fsyncs, leaving more capacity for other tenants.
 const GRAIN: Duration = Duration::from_millis(25);
 
-/// How soon the first in the queue notices that the rate has changed.
+/// Maximum sleep of the queue head, so that it notices rate changes.
 const LOOK: Duration = Duration::from_millis(50);
 
 pub(super) struct Bucket(Mutex<State>);
 
-/// In request units.
+/// All amounts are in request units.
 struct State {
-    /// For each second; `None` without a budget.
+    /// Refill rate per second; `None` if unlimited.
     rate: Option<f64>,
-    /// For how many seconds unspent units are kept.
+    /// Capacity, in seconds of the rate.
     stock_secs: f64,
     level: f64,
     filled: Instant,
-    /// Since the last reading, and the debt that there was then.
+    /// Tokens taken since the last sample, followed by the debt at that sample.
     drawn: f64,
     debt_before: f64,
     was_short: bool,
     queue: Queue,
 }
 
-/// Places are in hundredths of a unit.
+/// The wait queue. Virtual time is measured in hundredths of an RU.
 #[derive(Default)]
 struct Queue {
-    /// By place and number. Only the first looks at the level; each is woken when it becomes that.
+    /// Keyed by start time and sequence number. Only the head polls the tokens; a waiter is woken
+    /// when it becomes the head.
     waiting: BTreeMap<(u64, u64), Arc<Notify>>,
     bytes: usize,
     numbered: u64,
-    /// The place that was served last, and the next one of each flow.
+    /// The start time served last, followed by the next start time of each flow.
     served: u64,
     next: BTreeMap<u64, u64>,
 }
 
-/// A request in the queue, which it leaves however it ends.
+/// A queued request. Dropping it removes it from the queue.
 struct Waiting<'a> {
     bucket: &'a Bucket,
     place: (u64, u64),
     flow: u64,
     bytes: usize,
-    /// What its flow gets back if it gives up.
+    /// Virtual time returned to the flow if the request is cancelled.
     unserved: u64,
     is_first: Arc<Notify>,
 }
@@ -80,7 +82,7 @@ impl Bucket {
         Bucket::with_stock(STOCK_SECS)
     }
 
-    /// One that keeps unspent units for this many seconds.
+    /// Creates a bucket that holds up to `burst_secs` seconds of tokens.
     pub(super) fn with_stock(stock_secs: f64) -> Bucket {
         Bucket(Mutex::new(State {
             rate: None,
@@ -94,7 +96,7 @@ impl Bucket {
         }))
     }
 
-    /// Request units a second; `None` lets all pass, and forgives debts.
+    /// Sets the rate in RU/s. `None` removes the limit and clears any debt.
     pub(super) fn set_rate(&self, rate: Option<f64>) {
         let mut state = self.filled();
         if state.rate.is_none() || rate.is_none() {
@@ -103,23 +105,23 @@ impl Bucket {
         state.rate = rate;
     }
 
-    /// What is kept at most; 0 without a budget.
+    /// Returns the capacity, or 0 if unlimited.
     pub(super) fn stock(&self) -> f64 {
         let state = self.filled();
         state.rate.unwrap_or(0.0) * state.stock_secs
     }
 
-    /// Request units a second; `None` without a budget.
+    /// Returns the rate in RU/s, or `None` if unlimited.
     pub(super) fn rate(&self) -> Option<f64> {
         self.filled().rate
     }
 
-    /// Whether a request would pass without waiting.
+    /// Returns whether a request would be admitted without waiting.
     pub(super) fn is_open(&self) -> bool {
         self.filled().is_open()
     }
 
-    /// Whether units could be drawn without waiting or passing anybody.
+    /// Takes `units` if tokens are available and the queue is empty. Returns whether it did.
     pub(super) fn try_take(&self, units: f64) -> bool {
         let mut state = self.filled();
         let passes = state.is_open();
@@ -130,10 +132,10 @@ impl Bucket {
         passes
     }
 
-    /// Waits for its turn, and then draws what `units` says by then.
+    /// Waits in the queue, then takes and returns `units()`, evaluated at that time.
     ///
     /// # Errors
-    /// The queue is full.
+    /// Fails if the queue is full.
     pub(super) async fn take(
         &self,
         (flow, bytes): (u64, usize),
@@ -165,20 +167,20 @@ impl Bucket {
         }
     }
 
-    /// Draws more, or gives back, for a request that has passed.
+    /// Takes more tokens for an admitted request, or refunds them if `units` is negative.
     pub(super) fn correct(&self, units: f64) {
         self.filled().draw(units);
     }
 
-    /// Units a second that were paid since the last reading, and whether more were wanted. A debt
-    /// counts as it is paid off.
+    /// Returns the consumption in RU/s since the last sample, and whether demand exceeded the rate.
+    /// Debt counts as it is repaid.
     pub(super) fn read(&self, since: Duration) -> (f64, bool) {
         let mut state = self.filled();
         let debt = (-state.level).max(0.0);
         let paid = std::mem::take(&mut state.drawn) + state.debt_before - debt;
         state.debt_before = debt;
         let rate = paid.max(0.0) / since.as_secs_f64().max(f64::EPSILON);
-        // A burst of one that has left most of its part unused is no reason to take from others.
+        // A burst at a mostly idle member must not take budget from other members.
         let is_exhausted = state.rate.is_some_and(|allowed| rate >= allowed * 0.9);
         (rate, (std::mem::take(&mut state.was_short) || debt > 0.0) && is_exhausted)
     }
@@ -215,7 +217,7 @@ impl Waiting<'_> {
         units: f64,
     ) -> Result<Waiting<'_>, Error> {
         let queue = &mut bucket.filled().queue;
-        // A request that is larger than the queue may wait alone.
+        // An oversized request is accepted if the queue is empty.
         if queue.bytes > 0 && queue.bytes + bytes > QUEUE_BYTES_MAX {
             return Err(Error::TooManyRequests);
         }

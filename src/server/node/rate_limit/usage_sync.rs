@@ -1,4 +1,4 @@
-//! Asking the other members what their clients use, and setting this member's rates by it.
+//! Polls peers for their per-tenant usage, and derives this member's rates from it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,17 +20,17 @@ use base::{
     types::MemberId,
 };
 
-/// Time between two rounds.
+/// Interval between polls.
 const ROUND: Duration = Duration::from_millis(250);
 
-/// A member that takes longer is taken to use nothing. Each side of a partition then has the whole
-/// budget, and only one of them a quorum.
+/// A peer that takes longer counts as idle. Each side of a partition then gets the whole budget,
+/// but at most one side has a quorum.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What each other member uses, by tenant.
+/// The usage of each peer, by tenant name.
 type Heard = Vec<HashMap<String, Use>>;
 
-/// Runs until Raft has ended. Without budgets it only waits for some.
+/// Runs the usage sync until Raft stops. Idles while no rate limits are configured.
 pub(super) async fn run(parts: &Parts, ledger: &Ledger) {
     let (mut budgets, mut credits, mut heard) =
         (parts.budgets.clone(), Credits::default(), Heard::new());
@@ -40,7 +40,7 @@ pub(super) async fn run(parts: &Parts, ledger: &Ledger) {
         let (before, is_on) = (ledger.tenants(), now.is_on());
         let tenants = Tenants::new(now, &parts.region, before.as_ref().map_or(&[], |it| &it.list));
         let tenants = Arc::new(tenants);
-        // First, so that no request finds a new tenant without its rate.
+        // Set the rates before publishing, so that no request sees a new tenant without one.
         set_rates(&tenants, &credits, &heard);
         ledger.replace(is_on.then(|| tenants.clone()));
         if !is_on {
@@ -93,7 +93,7 @@ fn set_rates(tenants: &Tenants, credits: &Credits, heard: &Heard) {
     }
 }
 
-/// What each other member with clients answers, or its name.
+/// Polls every peer that serves clients. Returns its usage, or its name if the request failed.
 async fn ask_all(parts: &Parts, asked: UsageAsked) -> Vec<Result<Vec<TenantUsage>, String>> {
     let members = parts.members.borrow().clone();
     let others = members.rows.iter().filter(|row| {
@@ -109,7 +109,7 @@ async fn ask_all(parts: &Parts, asked: UsageAsked) -> Vec<Result<Vec<TenantUsage
     join_all(others.into_iter().map(ask)).await
 }
 
-/// What all members have used together, and the names of those that have not answered.
+/// Returns the cluster-wide usage by tenant, and the names of the members that did not respond.
 pub(super) async fn sums(parts: &Parts, ledger: &Ledger) -> (Vec<TenantUsage>, Vec<String>) {
     let (asked, mut silent) = (UsageAsked { with_minutes: true }, Vec::new());
     let mut all = ledger.usage(asked).tenants;

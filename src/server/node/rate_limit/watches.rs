@@ -1,5 +1,5 @@
-//! What watches cost. Events that are delivered as they happen are only counted. History that is
-//! replayed is paid for like a list, by the tenants of the watched keys.
+//! Rate limiting of watches. Live events are counted but never throttled. Replayed history is
+//! charged like a list, to the tenants of the watched keys.
 
 use std::collections::BTreeMap;
 
@@ -26,21 +26,21 @@ use base::{
     types::KeyRange,
 };
 
-/// Revisions by which a watcher may be behind and still pass the queue, as one that waits for a
-/// lock or has just reconnected is.
+/// Maximum lag in revisions at which a watcher still bypasses the queue. Covers lock waiters and
+/// watchers that have just reconnected.
 const RECENT_REVISIONS: i64 = 1000;
 
-/// Pause before a watcher tries again to enter a full queue. It can't be refused.
+/// Delay before a watcher retries a full queue. Watchers cannot be rejected.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// One read of the history.
+/// The charge for one read of the history, settled on drop.
 struct Replay {
     charge: Charge,
     payers: Payers,
     range: KeyRange,
-    /// Not that of the charge: the rows that are passed over are other tenants'.
+    /// Separate from the charge's meter, which would bill skipped rows to their own tenants.
     meter: Meter,
-    /// Bytes of the events that were found, as [`event_bytes`] gives them.
+    /// The size of the matching events, from [`event_bytes`].
     found: BTreeMap<usize, (Bytes, usize)>,
 }
 
@@ -69,7 +69,8 @@ impl Metering for Payer {
                 sleep(RETRY).await;
             }
         };
-        // A task, since a stream is polled only while its client reads, and would block the queue.
+        // Spawn a task: a stream is polled only while its client reads, so it could block the
+        // queue.
         AbortOnDropHandle::new(tokio::spawn(waiting)).map(|ticket| ticket.ok().flatten()).boxed()
     }
 
@@ -104,7 +105,7 @@ impl Drop for Replay {
     }
 }
 
-/// By tenant: one of its keys, and the bytes of its events.
+/// Returns, by tenant index, one of the tenant's keys and the total size of its events.
 fn event_bytes(
     payers: &Payers,
     responses: &mut dyn Iterator<Item = &WatchResponse>,

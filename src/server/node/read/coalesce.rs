@@ -1,4 +1,4 @@
-//! Rounds that all waiting requests share.
+//! Request coalescing: all queued requests share one round trip.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Least time between the starts of two rounds that overlap. In one place a round takes less, and
-/// requests that come meanwhile share the next; over a WAN, without overlap, they would wait for
-/// almost two round trips.
+/// Minimum interval between the starts of overlapping rounds. On a LAN a round is shorter than
+/// this, and requests that arrive during it share the next one. Over a WAN, requests would wait for
+/// almost two round trips if rounds did not overlap.
 const APART: Duration = Duration::from_millis(2);
 
-/// Rounds under way at one time: enough for a round trip of 250 ms.
+/// Maximum number of concurrent rounds: enough for a 250 ms round trip.
 const UNDER_WAY_MAX: usize = 125;
 
-/// Makes rounds for the requests from `inbox`, until no more can come. No request joins a round
-/// that has begun: it may have been answered before.
+/// Calls `round` with batches of requests from `rx` until the channel closes. A request never joins
+/// a round in flight, whose response may predate the request.
 pub(crate) async fn share<T, R: Future<Output = ()>>(
     mut inbox: mpsc::Receiver<T>,
     most: usize,
@@ -56,7 +56,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// When requests come, and when each is answered, by rounds of this length; in milliseconds.
+    /// Checks the completion time of each request, given its arrival time. All times are in ms.
     #[track_caller]
     fn check(round_trip_ms: u64, come: &[u64], answered: &[u64]) {
         let runtime = tokio::runtime::Builder::new_current_thread();

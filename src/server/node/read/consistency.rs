@@ -1,11 +1,11 @@
-//! How stale a read may be, as operators and clients choose it.
+//! Read consistency levels, as selected by operators and clients.
 
 use std::fmt;
 
 use crate::node::read::staleness::Bound;
 use base::types::Level;
 
-/// A level, with what bounds it.
+/// A consistency level, with its staleness bound if it has one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
     #[default]
@@ -27,7 +27,7 @@ impl Consistency {
         }
     }
 
-    /// Whether this promises anything that the other does not.
+    /// Returns whether `self` gives any guarantee that `other` does not.
     pub fn exceeds(self, other: Consistency) -> bool {
         match (self, other) {
             (Consistency::Bounded(one), Consistency::Bounded(other)) => {
@@ -38,7 +38,7 @@ impl Consistency {
     }
 }
 
-/// Without a bound anything goes.
+/// Compares two bounds, where `None` means unbounded.
 fn is_tighter<T: PartialOrd>(one: Option<T>, other: Option<T>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => one < other,
@@ -47,7 +47,7 @@ fn is_tighter<T: PartialOrd>(one: Option<T>, other: Option<T>) -> bool {
     }
 }
 
-/// As the flags have it.
+/// Uses the flag syntax.
 impl fmt::Display for Consistency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.level().name())?;

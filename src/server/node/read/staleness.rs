@@ -1,12 +1,12 @@
-//! How old this member's state may be, by its own clock alone.
+//! Staleness tracking for bounded reads, using only the local clock.
 //!
-//! A round of read index is answered with an index: a member that has applied it lacks nothing that
-//! was acknowledged before the round *began*. So a member notes, by its own monotonic clock, when
-//! it sent the question, never when the answer came; once it has applied the index, its state is no
-//! older than that. No clock is compared with another one.
+//! A member that has applied the index returned by a read index round has every write acknowledged
+//! before the round *began*. Each round is therefore stamped with the local monotonic time at which
+//! the request was sent, never the time of the response. Once the index is applied, the local state
+//! is no older than that stamp. Clocks of different members are never compared.
 //!
-//! Rounds come from strong reads, and from the beacon, which makes them while bounded reads are
-//! asked for.
+//! Rounds come from linearizable reads, and from a background refresh that runs while there is
+//! demand for bounded reads.
 
 use std::{
     collections::VecDeque,
@@ -20,69 +20,69 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// How far a read may lag; at least one of the two is set.
+/// The maximum staleness of a read. At least one field is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bound {
-    /// Sees everything acknowledged this long before the request arrived.
+    /// The read sees every write acknowledged at least this long before it arrived.
     pub time: Option<Duration>,
-    /// How many revisions may be missing of those there were when the leader was last asked, which
-    /// is at most `time` ago; without `time` it is asked for each read. Counted in entries of the
-    /// log, each of which makes one revision or none, so no more are ever missing.
+    /// Maximum number of revisions behind the latest read index, which is at most `time` old.
+    /// Without `time`, each read fetches a read index. Measured in log entries, which is
+    /// conservative because an entry creates at most one revision.
     pub revisions: Option<u64>,
 }
 
-/// Rounds within the time of the tightest bound. The state is at most one round trip and one pause
-/// old while the leader answers, so a bound of twice the round trip is met without waiting for it.
+/// Rounds per period of the tightest bound. While the leader responds, the state is at most one
+/// round trip plus one interval old, so a bound of twice the round trip is met without waiting.
 const ROUNDS_IN_BOUND: u32 = 4;
 
-/// Shortest pause between rounds, however tight the bound: 40 rounds a second.
+/// Minimum interval between rounds, however tight the bound: 40 rounds per second.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 
-/// Longest pause before a failed round is repeated: the leader may be back.
+/// Maximum delay before a failed round is retried, since the leader may be back.
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// How long the beacon goes on after the last read that wanted it, or twice its bound if longer.
+/// Refreshing continues this long after the last bounded read, or for twice its bound if longer.
 const WANTED_FOR: Duration = Duration::from_secs(10);
 
-/// Answered rounds that are kept. A member that has applied none of this many is so far behind that
-/// it does not matter which of them it forgets.
+/// Maximum number of completed rounds retained. A member that has applied none of them is so far
+/// behind that it does not matter which are dropped.
 const ROUNDS_MAX: usize = 64;
 
-/// A round of read index that was answered.
+/// A completed read index round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Round {
     sent: Instant,
     index: u64,
 }
 
-/// What is known of the age of this member's state. Clones share it.
+/// Tracks the staleness of the local state and schedules refresh rounds. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Beacon(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     known: Mutex<Known>,
-    /// Counts the answered rounds.
+    /// Number of successful rounds.
     answered: watch::Sender<u64>,
     wanted: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Both `sent` and `index` rise: a round is not kept if another one says more. The first may
-    /// have been applied, the others had not been at the last look.
+    /// Ascending in both `sent` and `index`, because superseded rounds are dropped. As of the last
+    /// prune, only the first round may have been applied.
     rounds: VecDeque<Round>,
     begun: Option<Instant>,
     failed: bool,
     demand: Demand,
 }
 
-/// The bounds that the beacon has to keep.
+/// The bounds that the background refresh must satisfy.
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
-    /// For as long as the member runs.
+    /// A bound that applies for the lifetime of the member.
     standing: Option<Duration>,
-    /// The tightest bound that was asked for lately, and until when that counts.
+    /// The tightest recently requested bound, and its expiry.
     asked: Option<(Duration, Instant)>,
 }
 
@@ -92,12 +92,12 @@ impl Demand {
             self.asked.is_none_or(|(tightest, until)| bound <= tightest || now > until);
         if is_tightest {
             let lasting = WANTED_FOR.max(bound.saturating_mul(2));
-            // A bound that no clock can reach needs no beacon.
+            // A bound that overflows the clock needs no refresh.
             self.asked = now.checked_add(lasting).map(|until| (bound, until));
         }
     }
 
-    /// Time between two rounds.
+    /// Returns the interval between rounds, or `None` if there is no demand.
     fn pause(&self, now: Instant) -> Option<Duration> {
         let asked = self.asked.filter(|(_, until)| now <= *until).map(|(bound, _)| bound);
         let tightest = self.standing.into_iter().chain(asked).min()?;
@@ -106,7 +106,7 @@ impl Demand {
 }
 
 impl Known {
-    /// Forgets all applied rounds but the newest of them, which says most.
+    /// Drops all applied rounds except the latest, which supersedes them.
     fn settle(&mut self, applied: u64) {
         while self.rounds.get(1).is_some_and(|second| second.index <= applied) {
             self.rounds.pop_front();
@@ -115,7 +115,7 @@ impl Known {
 
     fn note(&mut self, round: Round, applied: u64) {
         self.settle(applied);
-        // Rounds overlap, and an earlier one may be answered later.
+        // Rounds overlap and may complete out of order.
         let says_more = |one: &Round, other: &Round| {
             one.sent >= other.sent && (one.index <= other.index || one.index <= applied)
         };
@@ -126,49 +126,49 @@ impl Known {
         let at = self.rounds.partition_point(|known| known.sent < round.sent);
         self.rounds.insert(at, round);
         if self.rounds.len() > ROUNDS_MAX {
-            // The first is proven next, and the last tells how much is missing.
+            // Keep the first, which is applied next, and the last, which gives the current lag.
             self.rounds.remove(ROUNDS_MAX - 1);
         }
     }
 
-    /// The index that must have been applied for a read that arrived then to keep its bound; `None`
-    /// when no answered round can tell.
+    /// Returns the index that must be applied for a read at `arrived` to meet `bound`, or `None` if
+    /// no completed round is recent enough.
     fn target(&self, bound: Bound, arrived: Instant) -> Option<u64> {
         let newest = self.rounds.back()?;
         let most = bound.revisions.map_or(0, |missing| newest.index.saturating_sub(missing));
         let Some(time) = bound.time else {
             return (newest.sent >= arrived).then_some(most);
         };
-        // A clock does not go back that far: anything is new enough.
+        // If the subtraction underflows, every round is recent enough.
         let since = arrived.checked_sub(time);
         let is_recent = |round: &&Round| since.is_none_or(|since| round.sent >= since);
         let proof = self.rounds.iter().find(is_recent)?;
         Some(proof.index.max(most))
     }
 
-    /// When the next round is due; `None` while none is wanted.
+    /// Returns when the next round is due, or `None` if there is no demand.
     fn due(&self, now: Instant) -> Option<Instant> {
         let pause = self.demand.pause(now)?;
         let pause = if self.failed { pause.min(RETRY_MAX) } else { pause };
-        // A bound may be longer than any clock runs.
+        // A huge bound may overflow the clock.
         self.begun.map_or(Some(now), |begun| begun.checked_add(pause))
     }
 }
 
 impl Beacon {
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.known.lock().expect("no code panics while it holds this lock")
+        self.0.known.lock().expect("lock poisoned")
     }
 
-    /// A round begins now. The time returned is passed on with its answer.
+    /// Records the start of a round. Pass the returned time to [`Self::end`].
     pub(crate) fn begin(&self) -> Instant {
         let sent = Instant::now();
         self.known().begun = Some(sent);
         sent
     }
 
-    /// The round that began then was answered, while `applied` was the newest applied index here;
-    /// `None` when it failed.
+    /// Records the result of the round started at `sent`. `read_index` is `None` if the round
+    /// failed; `applied` is the local applied index.
     pub(crate) fn end(&self, sent: Instant, answer: Option<u64>, applied: u64) {
         let mut known = self.known();
         known.failed = answer.is_none();
@@ -178,19 +178,19 @@ impl Beacon {
         self.0.answered.send_modify(|answered| *answered += 1);
     }
 
-    /// Changes whenever [`Beacon::target`] may say something else.
+    /// Returns a channel that changes whenever [`StalenessTracker::target`] may have changed.
     pub(crate) fn answered(&self) -> watch::Receiver<u64> {
         self.0.answered.subscribe()
     }
 
-    /// The index that must have been applied for a read that arrived then to keep its bound; `None`
-    /// when no answered round can tell.
+    /// Returns the index that must be applied for a read at `arrived` to meet `bound`, or `None` if
+    /// no completed round is recent enough.
     pub(crate) fn target(&self, bound: Bound, arrived: Instant) -> Option<u64> {
         self.known().target(bound, arrived)
     }
 
-    /// Upper limit for the age of this member's state when a read arrived, if it has applied this
-    /// much; `None` when no round has told.
+    /// Returns an upper bound on the staleness, at `arrived`, of the state at index `applied`.
+    /// Returns `None` if no applied round is known.
     pub(crate) fn staleness(&self, applied: u64, arrived: Instant) -> Option<Duration> {
         let mut known = self.known();
         known.settle(applied);
@@ -198,20 +198,20 @@ impl Beacon {
         Some(arrived.saturating_duration_since(proven.sent))
     }
 
-    /// Has the beacon run for a while, often enough for reads of this bound.
+    /// Requests temporary refreshing, frequent enough to meet `bound`.
     pub(crate) fn want(&self, bound: Duration) {
         let now = Instant::now();
         self.change_demand(now, |demand| demand.ask(bound, now));
     }
 
-    /// Has the beacon run for good.
+    /// Requests refreshing for the lifetime of the member.
     pub(crate) fn always_want(&self, bound: Duration) {
         self.change_demand(Instant::now(), |demand| {
             demand.standing = demand.standing.into_iter().chain([bound]).min();
         });
     }
 
-    /// Wakes the beacon only if it has to come sooner.
+    /// Updates the demand, and wakes the refresh loop only if its interval shrank.
     fn change_demand(&self, now: Instant, change: impl FnOnce(&mut Demand)) {
         let comes_sooner = {
             let mut known = self.known();
@@ -225,8 +225,8 @@ impl Beacon {
         }
     }
 
-    /// Returns when a round is wanted and due. Rounds that strong reads make count: as long as
-    /// there are enough of those, it does not return.
+    /// Waits until a refresh round is due. Rounds of linearizable reads count too, so this does not
+    /// return while they are frequent enough.
     pub(crate) async fn until_due(&self) {
         loop {
             let now = Instant::now();
@@ -241,7 +241,7 @@ impl Beacon {
                 }
             };
             tokio::select! {
-                // A strong read may have made one meanwhile, or none is wanted any more.
+                // Recheck: a read may have started a round, or the demand may have expired.
                 () = until_due => {}
                 () = self.0.wanted.notified() => {}
             }
@@ -249,8 +249,8 @@ impl Beacon {
     }
 }
 
-/// The time that a round counts from. Its answer vouches for nothing after the moment at which it
-/// was given, and only the question is surely older than that.
+/// Returns the timestamp of a round. A read index covers nothing after the leader issued it, and
+/// only the send time is certain to be earlier than that.
 fn stamp(sent: Instant) -> Instant {
     fail::fail_point!("freshness-stamped-late", |_| Instant::now());
     sent

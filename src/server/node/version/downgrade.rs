@@ -1,4 +1,4 @@
-//! Going back to an earlier version of etcd, as people ask for it.
+//! Cluster version downgrades (etcd's `Downgrade` RPC).
 
 use tracing::warn;
 
@@ -17,7 +17,7 @@ use base::{
     types::Version,
 };
 
-/// Changes the version that the cluster speaks. Clones share everything.
+/// Validates, enables and cancels downgrades. Cheap to clone.
 #[derive(Clone)]
 pub struct Downgrades {
     pub(crate) proposer: Proposer,
@@ -25,20 +25,20 @@ pub struct Downgrades {
 }
 
 impl Downgrades {
-    /// The cluster's version, if it could be changed to this one.
+    /// Checks that the cluster can be downgraded to `target`, and returns its current version.
     ///
     /// # Errors
-    /// It could not, or no leader could be asked in time.
+    /// Fails if the downgrade is not allowed or no leader responds in time.
     pub async fn validate(&self, target: Version) -> Result<Version, Error> {
         let versions = self.versions().await?;
         versions.check_downgrade(target).map_err(rejected)?;
         versions.cluster.ok_or(rejected(membership::Rejection::VersionUnknown))
     }
 
-    /// Has the cluster go back to this version; returns the one that it comes from.
+    /// Starts a downgrade to `target`, and returns the version before the downgrade.
     ///
     /// # Errors
-    /// It can't, or the outcome is unknown.
+    /// Fails if the downgrade is not allowed or its outcome is unknown.
     pub async fn enable(&self, target: Version) -> Result<Version, Error> {
         let from = self.validate(target).await?;
         let target = target.to_string();
@@ -46,11 +46,11 @@ impl Downgrades {
         Ok(from)
     }
 
-    /// Calls it off; returns the cluster's version.
+    /// Cancels the downgrade and returns the cluster version.
     ///
     /// # Errors
-    /// No version is decided yet, or the outcome is unknown. That there is nothing to call off is
-    /// only logged, as in etcd.
+    /// Fails if the cluster version is undecided or the outcome is unknown. As in etcd, having no
+    /// downgrade to cancel is only logged.
     pub async fn cancel(&self) -> Result<Version, Error> {
         let cluster = self.versions().await?.cluster;
         let cluster = cluster.ok_or(rejected(membership::Rejection::VersionUnknown))?;

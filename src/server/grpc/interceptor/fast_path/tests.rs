@@ -1,4 +1,4 @@
-//! A client can't tell which way its call has gone, and neither can the counters.
+//! Checks that the fast path and the router produce identical responses and metrics.
 
 use std::{convert::Infallible, future::poll_fn, time::Duration};
 
@@ -24,7 +24,7 @@ use base::{
 
 type Answered<T> = Result<tonic::Response<T>, Status>;
 
-/// Answers each method in another way: with metadata, an error, never, and with nothing.
+/// A KV service whose methods variously return metadata, fail, hang, or return an empty response.
 struct Varied;
 
 #[async_trait]
@@ -64,7 +64,7 @@ impl Kv for Varied {
     }
 }
 
-/// A call of a method of the KV service. In its body `None` stands for a moment without bytes.
+/// A KV request. `None` in the body is a pause.
 #[derive(Clone, Debug)]
 struct Sent {
     method: &'static str,
@@ -92,8 +92,8 @@ fn sent(method: &'static str, parts: &[&[u8]]) -> Sent {
     Sent { method, header: ("token", "abc.7"), body }
 }
 
-/// The way that a call takes if it is offered the short one, and all that can be seen of it: the
-/// response, and the metrics afterwards.
+/// Sends `case` to the `offered` path. Returns the path that served it, and the observable result:
+/// the response and the metrics.
 async fn make(sent: Sent, offered: Way) -> (Way, Vec<String>) {
     let mut registry = Registry::default();
     let (_leader, nobody) = watch::channel(None);

@@ -1,4 +1,4 @@
-//! Overlaps by example, and compared with trying every path.
+//! Example tests of the overlap check, and a property test against a brute-force model.
 
 use std::time::{Duration, Instant};
 
@@ -113,8 +113,7 @@ fn the_branches_of_a_nested_transaction_exclude_each_other() {
     check("( ( put:a | ) | ( put:a | ) )", true);
 }
 
-/// Tries all choices of branches, and for each checks the keys that its operations touch, one by
-/// one.
+/// The model: enumerates every choice of branches, and checks each key separately.
 fn is_allowed_by_the_model(branch: &[Op]) -> bool {
     let keys: Vec<String> = ('a'..='f').map(String::from).collect();
     runs(branch).iter().all(|run| {

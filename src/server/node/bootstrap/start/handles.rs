@@ -1,4 +1,4 @@
-//! Putting the handles of a member together.
+//! Constructs the components of a member and wires them together.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ use crate::{
 };
 use base::sync::watch;
 
-/// The handles of a member, with the work behind them.
+/// The handles of a member's components, and their background tasks.
 pub(super) struct Handles {
     pub(super) node: Node,
     pub(super) keeper: LeaseKeeper,
@@ -40,7 +40,7 @@ pub(super) struct Handles {
     pub(super) placement: Placement,
     pub(super) leader: Leader,
     pub(super) timekeeper: Timekeeper,
-    /// Serves proposals, reads, renewals and connections, and keeps the versions up to date.
+    /// The tasks for proposals, reads, lease renewals, migrations and version monitoring.
     pub(super) work: Vec<BoxFuture<'static, ()>>,
 }
 
@@ -225,7 +225,7 @@ fn status(options: &Options, raft: &Raft, storage: &Storage, told: &Told) -> Sta
     StatusHandle::new(options, raft.clone(), storage.clone(), lists)
 }
 
-/// What the members agree on about their releases.
+/// Returns the task that monitors the cluster version.
 fn versions(
     options: &Options,
     raft: &Raft,

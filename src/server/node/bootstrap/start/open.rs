@@ -1,4 +1,4 @@
-//! What a member has on disk, before it starts.
+//! Opens a member's store and Raft log at startup.
 
 use std::sync::Arc;
 
@@ -23,14 +23,14 @@ use base::{
     types::{LogId, Version},
 };
 
-/// What a member has on disk, open.
+/// The open store and Raft log of a member.
 pub(super) struct Opened {
     pub(super) storage: Storage,
     pub(super) log: Log,
     pub(super) writer: Writer,
     pub(super) meter: Meter,
     pub(super) hub: WatchHub,
-    /// Not empty when this member has never run and founds a cluster.
+    /// Non-empty only on the first start of a member that bootstraps a cluster.
     pub(super) founders: Vec<Member>,
 }
 
@@ -55,9 +55,9 @@ impl Opened {
     }
 }
 
-/// Opens the state. A directory that was copied while its member ran may lack some of the state's
-/// files; if the log holds what came after an earlier moment, the state is opened as it was then,
-/// and the log replayed as after a crash.
+/// Opens the store. A data directory copied from a running member may lack some store files. In
+/// that case, opens an earlier consistent state if the log has all later entries, which are then
+/// replayed as after a crash.
 fn open_state(options: &Options) -> Result<Storage, StartError> {
     let Some(dir) = &options.state_dir else { return Ok(Storage::open(storage::Place::Memory)?) };
     let format = Format::of(options.settings.store_format).unwrap_or(Format::NEWEST);
@@ -74,14 +74,14 @@ fn open_state(options: &Options) -> Result<Storage, StartError> {
     match Storage::open_earlier(dir, format, in_log) {
         Ok(storage) => {
             let applied = storage.durable().map_or(0, |id| id.index);
-            warn!(%refused, applied, "state lacks files; opened as it was, the log has the rest");
+            warn!(%refused, applied, "state lacks files; replaying the log from an earlier state");
             Ok(storage)
         }
         Err(_) => Err(refused.into()),
     }
 }
 
-/// A cluster that has gone on to a newer version may hold what this program does not know.
+/// Rejects a binary older than the cluster version, whose data it may not understand.
 fn refuse_older(server: &str, cluster: Option<Version>) -> Result<(), StartError> {
     match cluster {
         Some(cluster) if Version::parse(server).is_some_and(|server| server < cluster) => {

@@ -1,4 +1,4 @@
-//! When a proposal is answered, and when it may be proposed again.
+//! Tests of proposal resolution and retry safety.
 
 use futures::FutureExt;
 
@@ -18,7 +18,7 @@ fn propose(replies: &Replies) -> (u64, Waiter) {
     (proposal, replies.wait(proposal))
 }
 
-/// An entry of the leader `node` in `term`, which holds the proposal of this process, or nothing.
+/// Builds an entry of leader `node` in `term`: a local proposal, or blank if `None`.
 fn entry(term: u64, node: u64, proposal: Option<u64>) -> Outcome {
     let origin = |proposal| Origin { proposer: OWN, epoch: EPOCH, proposal };
     Outcome {
@@ -82,7 +82,7 @@ fn an_entry_of_a_later_leader_shows_what_was_lost_with_the_one_before() {
     let (three, mut third) = propose(&replies);
     assert_eq!(replies.send(&[three], 3, MemberId(2)), None);
     replies.send(&[three], 3, MemberId(3)).unwrap();
-    // The former leader has refused it, and is heard only now.
+    // A late rejection from the former leader is ignored.
     replies.settle(three, Some(sent), Fate::NotProposed);
     waits(&mut third);
 }

@@ -1,4 +1,4 @@
-//! What a member may say of the age of its state.
+//! Tests of staleness tracking.
 
 use tokio::time::{advance, sleep};
 
@@ -22,7 +22,7 @@ fn bound(ms: Option<u64>, revisions: Option<u64>) -> Bound {
 #[tokio::test(start_paused = true)]
 async fn the_index_that_keeps_a_bound_is_that_of_the_oldest_round_within_it() {
     let start = Instant::now();
-    // Sent at, and the index that was told.
+    // (send time in ms, read index)
     let known = known(&[(100, 10), (200, 20), (300, 40)], start);
     let arrived = start + Duration::from_millis(400);
     for (bound, expected) in [
@@ -33,11 +33,11 @@ async fn the_index_that_keeps_a_bound_is_that_of_the_oldest_round_within_it() {
         (bound(Some(100), None), Some(40)),
         (bound(Some(99), None), None),
         (bound(Some(0), None), None),
-        // Whatever its age, the state may lack only this many of the entries that were told last.
+        // The revision bound limits the lag behind the latest read index, regardless of age.
         (bound(Some(300), Some(100)), Some(10)),
         (bound(Some(300), Some(25)), Some(15)),
         (bound(Some(300), Some(0)), Some(40)),
-        // It is not known how many there are now.
+        // The current commit index is unknown.
         (bound(None, Some(5)), None),
     ] {
         assert_eq!(known.target(bound, arrived), expected, "{bound:?}");
@@ -47,7 +47,7 @@ async fn the_index_that_keeps_a_bound_is_that_of_the_oldest_round_within_it() {
     assert_eq!(Known::default().target(bound(Some(1000), None), arrived), None);
 }
 
-/// Notes the rounds in this order, and compares what is left of them.
+/// Records `rounds` in order and checks which are retained.
 #[track_caller]
 fn check_noted(noted: &[(u64, u64)], applied: u64, expected: &[(u64, u64)]) {
     let start = Instant::now();
@@ -62,7 +62,7 @@ fn a_round_that_another_one_says_more_than_is_forgotten() {
     check_noted(&[(1, 10), (2, 10)], 0, &[(2, 10)]);
     // A new leader may lack entries that were never committed.
     check_noted(&[(1, 10), (2, 12), (3, 11)], 0, &[(1, 10), (3, 11)]);
-    // Of what has been applied only the newest counts.
+    // Only the latest applied round is retained.
     check_noted(&[(1, 10), (2, 20), (3, 30)], 20, &[(2, 20), (3, 30)]);
     check_noted(&[(1, 10), (2, 20), (3, 30)], 99, &[(3, 30)]);
 }
@@ -94,17 +94,17 @@ async fn a_round_tells_how_old_the_state_is_once_it_is_applied() {
     assert_eq!(beacon.staleness(6, arrived), None);
     assert_eq!(beacon.staleness(7, arrived), Some(80 * MS));
     assert_eq!(beacon.staleness(9, arrived + 20 * MS), Some(100 * MS));
-    // Asked later than the read arrived: the read lacks nothing.
+    // The round started after the read arrived, so the read is not stale.
     let sent = beacon.begin();
     beacon.end(sent, Some(9), 9);
     assert_eq!(beacon.staleness(9, arrived), Some(Duration::ZERO));
-    // A round without an answer tells nothing.
+    // A failed round changes nothing.
     let sent = beacon.begin();
     beacon.end(sent, None, 9);
     assert_eq!(beacon.staleness(9, arrived + 50 * MS), Some(50 * MS));
 }
 
-/// How many rounds a beacon makes in `time`, if each takes `round_trip`.
+/// Counts the refresh rounds completed within `time` when each takes `round_trip`.
 async fn rounds_in(beacon: &Beacon, time: Duration, round_trip: Duration) -> u64 {
     let mut answered = beacon.answered();
     answered.mark_unchanged();
@@ -113,7 +113,7 @@ async fn rounds_in(beacon: &Beacon, time: Duration, round_trip: Duration) -> u64
     *answered.borrow() - before
 }
 
-/// Makes rounds that take `round_trip` each, for ever.
+/// Runs refresh rounds forever, each taking `round_trip`.
 async fn shine(beacon: &Beacon, round_trip: Duration) {
     loop {
         beacon.until_due().await;
@@ -131,7 +131,7 @@ async fn a_beacon_makes_four_rounds_in_the_tightest_bound_while_it_is_wanted() {
     beacon.want(2 * second);
     beacon.want(9 * second);
     assert_eq!(rounds_in(&beacon, 4 * second, 80 * MS).await, 8);
-    // It has not been wanted for ten seconds.
+    // The demand expires after 10 s.
     assert_eq!(rounds_in(&beacon, 60 * second, 80 * MS).await, 12);
     beacon.always_want(4 * second);
     assert_eq!(rounds_in(&beacon, 39_500 * MS, 80 * MS).await, 40);
@@ -144,7 +144,7 @@ async fn however_tight_the_bound_the_leader_is_asked_forty_times_a_second_at_mos
     let beacon = Beacon::default();
     beacon.always_want(MS);
     assert_eq!(rounds_in(&beacon, Duration::from_secs(1), MS).await, 40);
-    // One after the other, when they take longer than that.
+    // Rounds slower than the interval run back to back.
     assert_eq!(rounds_in(&beacon, Duration::from_secs(2), 200 * MS).await, 9);
 }
 
@@ -158,7 +158,7 @@ async fn a_bound_that_no_clock_reaches_is_a_bound() {
     assert_eq!(beacon.target(forever, Instant::now()), Some(1));
 }
 
-/// The oldest that the state was ever known to be, with rounds that take `round_trip`.
+/// Returns the highest staleness observed when rounds take `round_trip`.
 async fn oldest(bound: Duration, round_trip: Duration) -> Duration {
     let beacon = Beacon::default();
     beacon.always_want(bound);
@@ -173,7 +173,7 @@ async fn oldest(bound: Duration, round_trip: Duration) -> Duration {
     };
     tokio::select! {
         oldest = watched => oldest,
-        () = shine(&beacon, round_trip) => unreachable!("it shines for ever"),
+        () = shine(&beacon, round_trip) => unreachable!("refresh loop never returns"),
     }
 }
 
