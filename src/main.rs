@@ -1,20 +1,20 @@
-//! The `orrery` binary: the server and the tools beside it.
+//! The `orrery` binary: dispatches to the server or a command-line tool.
 
 use std::{ffi::OsString, process::ExitCode};
 
 use base::tool;
 
-/// Gives memory back to the system some seconds after it was needed: after long lists, say.
+/// jemalloc returns freed memory to the OS within seconds, for example after large range reads.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The name of etcd's offline tool, whose place the program takes when it is called so.
+/// The binary acts as etcd's offline tool when it is invoked under this name.
 const ETCDUTL: &str = "etcdutl";
 
-/// What goes wrong in a tool is one line on standard error and exit status 1.
+/// Reports a tool's error as one line on stderr, with exit status 1.
 fn main() -> ExitCode {
     run(tool::arguments().collect()).unwrap_or_else(|error| {
-        // Causes behind the message are part of the one line.
+        // `{:#}` puts the chain of causes on the same line.
         eprintln!("Error: {error:#}");
         ExitCode::FAILURE
     })

@@ -1,4 +1,4 @@
-//! The command line of a member, and of the tools that read and write its files.
+//! Command-line entry point for the server and for the tools that read and write its files.
 
 mod admin;
 pub(crate) mod backup;
@@ -26,14 +26,14 @@ use base::{
     tool::{print, suggestion},
 };
 
-/// The exit status of Go's flag package for wrong flags.
+/// Exit status of Go's `flag` package for invalid flags.
 const USAGE_EXIT: u8 = 2;
 
-/// Runs a member, or one of the tools that read its files. Mistakes in a member's flags are
-/// reported as etcd reports them. `other_commands` are suggested for a mistyped one.
+/// Runs a member or one of the data tools. Invalid server flags are reported as etcd reports them.
+/// `other_commands` are extra suggestions for a mistyped command.
 ///
 /// # Errors
-/// What went wrong in a tool.
+/// Fails if the command is unknown or the tool fails.
 pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow::Result<ExitCode> {
     base::permissions::restrict_umask();
     match arguments.first().and_then(|first| first.to_str()) {
@@ -52,7 +52,7 @@ pub fn run(arguments: Vec<OsString>, other_commands: &[&'static str]) -> anyhow:
     }
 }
 
-/// The message begins with etcd's for such an argument.
+/// Builds the error for an unknown command. The message starts with etcd's.
 fn unknown_command(word: &str, other_commands: &[&'static str]) -> anyhow::Error {
     let names = ["help", "snapshot", "version"].iter().chain(&admin::WORDS).chain(other_commands);
     let all = clap::Command::new("orrery").disable_help_subcommand(true);
@@ -63,8 +63,8 @@ fn unknown_command(word: &str, other_commands: &[&'static str]) -> anyhow::Error
     anyhow::anyhow!("{word:?} is not a valid flag or command{hint}")
 }
 
-/// Refuses as etcd does: malformed flags with the usage and exit status 2, an invalid value with a
-/// line in the log and exit status 1.
+/// Reports a configuration error as etcd does: a malformed flag prints the usage and exits with
+/// status 2; an invalid value is logged and exits with status 1.
 fn refuse(error: &config::Error) -> ExitCode {
     if error.is_usage() {
         eprintln!("{error}\n{}", USAGE);

@@ -1,5 +1,5 @@
-//! What the member is told to be: etcd's flags, environment or file, parsed once into a [`Config`]
-//! that is known to be valid. The only place that reads the environment.
+//! Server configuration: etcd's flags, environment variables or YAML file, parsed once into a
+//! validated [`Config`]. No other server module reads the environment.
 
 mod admin;
 mod auth;
@@ -48,73 +48,74 @@ use crate::{
 };
 use base::{network::Proxies, telemetry, tls};
 
-/// Everything that flags and environment, or a file, say about a member.
+/// The validated configuration of a member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     pub name: String,
-    /// Where the member stands.
+    /// The member's region, zone and role.
     pub labels: Labels,
     pub data_dir: PathBuf,
-    /// Where the Raft log is kept, if not in the data directory.
+    /// Directory of the Raft log, if it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
     pub peers: Listeners,
     pub clients: Listeners,
-    /// Where `/metrics` and `/health` are served as well as on the clients' listeners.
+    /// Additional listeners for `/metrics` and `/health`.
     pub metrics_listen: Vec<ListenUrl>,
-    /// The proxies to members that are not reached directly.
+    /// Proxies for peer connections.
     pub proxies: Proxies,
-    /// The cluster that a member without data founds or joins.
+    /// The cluster that a member without data bootstraps or joins.
     pub founding: Founding,
-    /// Where a member without data learns the founding members, if not from `founding`.
+    /// Source of the initial members, if `--initial-cluster` does not list them.
     pub discovery: Discovery,
     /// Whether `--initial-cluster-token` was set, so that it can be compared with existing data.
     pub token_is_set: bool,
-    /// Whether `--initial-advertise-peer-urls` was set, and so says where the member is.
+    /// Whether `--initial-advertise-peer-urls` was set. Its default says nothing about the member's
+    /// real address.
     pub peer_urls_are_set: bool,
-    /// Everything that is a number or a switch.
+    /// All numeric and boolean settings.
     pub settings: Settings,
     pub timing: TimingRules,
-    /// History that automatic compaction leaves; `None` if there is none.
+    /// Auto-compaction retention; `None` if disabled.
     pub auto_compaction: Option<Retention>,
     pub corruption: CorruptionRules,
     pub care: Care,
     pub features: Features,
     pub auth: Auth,
-    /// The consistency of reads that do not ask for any.
+    /// Default consistency for reads that do not specify one.
     pub consistency: Defaults,
     pub http: Http,
     pub log: telemetry::Options,
-    /// `None` when no traces are sent.
+    /// `None` if tracing is disabled.
     pub tracing: Option<Tracing>,
 }
 
-/// One kind of connection: where it is accepted, how others find the place, how it is secured.
+/// Listen URLs, advertised URLs and TLS settings for peer or client connections.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listeners {
-    /// Sorted by URL, each once, never empty.
+    /// Sorted by URL, deduplicated and non-empty.
     pub listen: Vec<ListenUrl>,
-    /// Sorted, each once, never empty.
+    /// Sorted, deduplicated and non-empty.
     pub advertise: Vec<Url>,
     pub tls: tls::Source,
 }
 
-/// What the command line asks for.
+/// The action requested by the command line.
 #[derive(Debug)]
 pub enum Asked {
-    /// Print this and stop.
+    /// Print this text and exit.
     Print(String),
     Serve(Box<Config>, Vec<Warning>),
 }
 
 impl Config {
-    /// Reads this process's arguments (those after the program's name) and environment.
+    /// Parses `arguments`, which exclude the binary name, and the process environment.
     pub fn of_process(
         arguments: impl IntoIterator<Item = std::ffi::OsString>,
     ) -> Result<Asked, Error> {
         Config::read(arguments, std::env::vars_os())
     }
 
-    /// The same from given arguments and environment.
+    /// Parses the given arguments and environment.
     pub fn read(
         arguments: impl IntoIterator<Item = std::ffi::OsString>,
         environment: impl IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,

@@ -1,25 +1,25 @@
-//! Import and export: the whole state as an etcd file, and etcd's files and logs as a state.
+//! etcd's on-disk formats: exports the state as an etcd snapshot, and imports snapshots and data
+//! directories.
 //!
-//! A saved file is a bbolt file with etcd's buckets, so `etcdutl` and etcd itself can read it. Each
-//! bucket is written by one function (`save.rs`) and read by one (`load.rs`):
+//! A snapshot is a bbolt file with etcd's buckets, so `etcdutl` and etcd can read it. Each bucket
+//! has one writer (`save.rs`) and one reader (`load.rs`):
 //!
 //! | bucket | table |
 //! | --- | --- |
-//! | `key` | revisions; versions follow from them |
-//! | `lease` | leases; which keys are attached follows from the keys |
+//! | `key` | revisions; the version index is derived from them |
+//! | `lease` | leases; attachments are derived from the keys |
 //! | `alarm` | alarms; a restore reports and drops them |
 //! | `auth`, `authUsers`, `authRoles` | meta (auth), users, roles |
-//! | `members`, `members_removed` | members, removed members; not read: a new cluster begins |
-//! | `cluster` | not read, for the same reason |
-//! | `meta` | the floor and the term; the rest is about Raft and not read |
+//! | `members`, `members_removed` | members, removed members; not restored: the cluster is new |
+//! | `cluster` | not restored, for the same reason |
+//! | `meta` | compact revision and term; the rest is Raft state and not restored |
 //!
-//! What etcd leaves behind in a data directory is such a file and a log (`wal.rs`) that continues
-//! where the file ends; its entries become commands (`replay.rs`). An adoption also takes over the
-//! members (`membership.rs`).
+//! An etcd data directory holds such a file and a WAL (`wal.rs`) with later entries, which are
+//! replayed as commands (`replay.rs`). An adoption also imports the members (`membership.rs`).
 //!
-//! A saved file is complete before it is sent: its size is in the first message, and its first
-//! pages are known last. A restored state is at log entry 1 of term 0, which no log holds, so a
-//! member that joins later is sent the state, not the log.
+//! A snapshot is written completely before it is streamed, because the first message carries its
+//! size and its first pages are known last. A restored state is at log index 1 of term 0. No log
+//! holds that entry, so a member that joins later receives a snapshot.
 
 mod data_dir;
 mod digest;
@@ -74,13 +74,13 @@ pub enum Error {
     /// Another process has the file open for writing.
     #[error("{path} is in use by another process; stop etcd first", path = .0.display())]
     InUse(PathBuf),
-    #[error("log file {path} is damaged at offset {offset}: {what}", path = .path.display())]
+    #[error("WAL file {path} is corrupt at offset {offset}: {what}", path = .path.display())]
     Log { path: PathBuf, offset: u64, what: String },
-    #[error("the log in {path} {what}", path = .path.display())]
+    #[error("the WAL in {path} {what}", path = .path.display())]
     Gap { path: PathBuf, what: String },
-    #[error("entry {index} of the log cannot be taken over: {what}")]
+    #[error("cannot import WAL entry {index}: {what}")]
     Entry { index: u64, what: String },
-    /// etcd's list of members is not what its Raft goes by.
+    /// etcd's member list disagrees with its Raft configuration.
     #[error(
         "member {member:x} {what}; start etcd again, and remove that member with `etcdctl member \
          remove` first"
@@ -88,14 +88,14 @@ pub enum Error {
     Member { member: u64, what: &'static str },
 }
 
-/// A directory below `parent` for a temporary store. Only its owner can enter it, and it is removed
-/// when dropped.
+/// Creates a directory for a temporary store under `parent`. Only its owner can access it, and it
+/// is removed on drop.
 pub fn scratch_dir(parent: &Path) -> io::Result<TempDir> {
     let private = Permissions::from_mode(0o700);
     tempfile::Builder::new().prefix("orrery-scratch-").permissions(private).tempdir_in(parent)
 }
 
-/// Names of buckets, and of keys in them.
+/// etcd's bucket and key names.
 mod names {
     pub(super) const ALARM: &str = "alarm";
     pub(super) const AUTH: &str = "auth";

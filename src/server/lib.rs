@@ -1,6 +1,7 @@
-//! The server: a member of a cluster that speaks etcd's protocol.
+//! The Orrery server: a member of an etcd-compatible cluster.
 //!
-//! ARCHITECTURE.md shows the parts and which may import which; `tests/tidy.rs` checks it.
+//! ARCHITECTURE.md describes the modules and their allowed dependencies, which `tests/tidy.rs`
+//! enforces.
 
 pub mod settings;
 

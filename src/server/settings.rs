@@ -1,6 +1,6 @@
-//! Settings that are plain values: each has one row, from which its flag, its variable, its key in
-//! the configuration file and its help text follow. Code that needs one takes its member's
-//! [`Settings`] and reads the field.
+//! Numeric, boolean and duration settings. One row per setting defines its flag, environment
+//! variable, config file key and help text. Other code reads the fields of its member's
+//! [`Settings`].
 
 mod flag;
 pub(crate) mod number;
@@ -10,20 +10,21 @@ use std::time::Duration;
 use base::duration;
 pub(crate) use flag::{Effect, Flag, Kind, Section, flag};
 
-/// Types of plain values.
+/// A type that a setting can have.
 trait Plain: Default + PartialEq {
     const KIND: Kind;
 
     fn read(text: &str) -> Option<Self>;
 }
 
-/// Each row: the flag with `_` for `-`, its type, etcd's default, what 0 stands for if it is not 0,
-/// and the help.
+/// Generates [`Settings`] and its flags. A row is `name: type = "default" [or "meaning of 0"],
+/// "help";`. The flag is the name with `-` for `_`, and the default is etcd's where etcd has the
+/// flag.
 macro_rules! settings {
     ($($section:ident {
         $($name:ident: $type:ty = $default:literal $(or $meant:literal)?, $help:literal;)*
     })*) => {
-        /// The plain settings of a member.
+        /// The numeric, boolean and duration settings of a member.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct Settings {
             $($(#[doc = $help] pub $name: $type,)*)*
@@ -37,7 +38,7 @@ macro_rules! settings {
                         const NAME: [u8; stringify!($name).len()] = dashed(stringify!($name));
                         match str::from_utf8(&NAME) {
                             Ok(name) => name,
-                            Err(_) => panic!("a name in Rust is text"),
+                            Err(_) => panic!("identifiers are UTF-8"),
                         }
                     },
                     <$type as Plain>::KIND,
@@ -47,7 +48,7 @@ macro_rules! settings {
                 ),
             )*)*];
 
-            /// `text` returns the value of each flag, known to be of its kind.
+            /// Builds the settings. `text` must return a validated value for each flag.
             pub(crate) fn read<'a>(text: impl Fn(&str) -> &'a str) -> Settings {
                 let mut flags = Settings::FLAGS.iter().map(|flag| text(flag.name));
                 Settings {
@@ -61,154 +62,163 @@ macro_rules! settings {
 settings! {
     Member {
         heartbeat_interval: u64 = "100",
-            "Milliseconds between two heartbeats of a leader.";
+            "Interval between leader heartbeats, in milliseconds. Overrides --timing.";
         election_timeout: u64 = "1000",
-            "Milliseconds without a leader until an election starts.";
+            "Time without a leader before an election starts, in milliseconds. Overrides --timing.";
         socket_reuse_address: bool = "false",
-            "Set SO_REUSEADDR on listeners.";
+            "Set SO_REUSEADDR on listeners. Orrery always sets it, whatever this flag says.";
         enable_grpc_gateway: bool = "true",
-            "Serve the JSON gateway.";
+            "Enable the gRPC gateway, which serves the v3 API as JSON over HTTP.";
         snapshot_count: u64 = "10000" or "10000",
-            "Applied entries after which older log entries may be dropped.";
+            "Number of applied entries after which the Raft log may be truncated.";
         initial_election_tick_advance: bool = "true",
-            "Shorten the first election after a start.";
+            "Shorten the first election timeout after startup, to elect a leader sooner.";
         memory_mlock: bool = "false",
-            "Keep the process in memory that is never swapped.";
+            "Lock the process's memory to prevent swapping.";
         quota_backend_bytes: i64 = "0" or "2147483648",
-            "Size of the store that raises the NOSPACE alarm; 0 for 2 GiB, negative for no limit.";
+            "Store size in bytes that raises the NOSPACE alarm. 0 means 2 GiB; a negative value \
+             disables the quota.";
         disk_reserve_bytes: i64 = "0",
-            "Free bytes on the data disk that raise NOSPACE; 0 for 1/8 of it or 512 MiB, negative for none.";
+            "Raise NOSPACE below this many free disk bytes. 0 means 1/8 of the disk, up to 512 MiB; negative disables it.";
         auto_disarm_nospace: bool = "false",
-            "Deactivate this member's NOSPACE alarm once there is space again.";
+            "Disarm this member's NOSPACE alarm automatically once space is available.";
         store_format: u64 = "2",
-            "Format of the store, to which it is converted at the start; release 0.1.0 needs 1.";
+            "On-disk store format, 1 or 2; the store is converted at startup. Downgrading to \
+             0.1.0 needs 1.";
         adopt_etcd_data: bool = "false",
-            "Go on with what etcd has left in data-dir, as the same member of the same cluster.";
+            "Take over an etcd data directory at --data-dir in place, keeping its member and \
+             cluster IDs.";
         max_txn_ops: usize = "128",
-            "Most operations in one transaction.";
+            "Maximum number of operations in a transaction.";
         max_request_bytes: usize = "1572864",
-            "Largest request of a client, in bytes.";
+            "Maximum size of a client request, in bytes.";
         max_concurrent_streams: u32 = "4294967295",
-            "Most streams that one client may have open.";
+            "Maximum number of concurrent streams per client connection.";
         grpc_keepalive_interval: Duration = "2h",
-            "Time between two pings from server to client.";
+            "Interval between server-to-client keepalive pings.";
         grpc_keepalive_timeout: Duration = "20s",
-            "Time to wait for the answer to a ping before a connection is closed.";
+            "Time to wait for a keepalive response before closing the connection.";
         socket_reuse_port: bool = "false",
             "Set SO_REUSEPORT on listeners.";
     }
     Clustering {
         discovery_dial_timeout: Duration = "2s",
-            "Discovery: time to connect.";
+            "v3 discovery: dial timeout.";
         discovery_request_timeout: Duration = "5s",
-            "Discovery: time for a request.";
+            "v3 discovery: request timeout.";
         discovery_keepalive_time: Duration = "2s",
-            "Discovery: time between two pings.";
+            "v3 discovery: interval between keepalive pings.";
         discovery_keepalive_timeout: Duration = "6s",
-            "Discovery: time to wait for the answer to a ping.";
+            "v3 discovery: time to wait for a keepalive response.";
         discovery_insecure_transport: bool = "true",
-            "Discovery: connect without TLS.";
+            "v3 discovery: use plaintext for endpoints without a scheme, unless TLS files are set.";
         discovery_insecure_skip_tls_verify: bool = "false",
-            "Discovery: do not check the server's certificate.";
+            "v3 discovery: skip verification of the server certificate (insecure).";
         strict_reconfig_check: bool = "true",
-            "Refuse changes of membership that would cost the quorum.";
+            "Reject membership changes that would cause quorum loss.";
     }
     Security {
         self_signed_cert_validity: u64 = "1",
-            "Years for which made certificates are valid.";
+            "Validity of --auto-tls and --peer-auto-tls certificates, in years.";
     }
     Auth {
         bcrypt_cost: u64 = "10",
-            "Cost of hashing a password.";
+            "bcrypt cost for hashing passwords, from 4 to 31.";
         auth_token_ttl: u64 = "300" or "300",
-            "Seconds for which a simple token is valid.";
+            "Lifetime of a simple auth token, in seconds.";
     }
     Monitoring {
         enable_pprof: bool = "false",
-            "Serve profiles under /debug/pprof/.";
+            "Serve profiling data at /debug/pprof/ on the client URLs.";
     }
     Logging {
         enable_log_rotation: bool = "false",
-            "Rotate the file of log-outputs.";
+            "Rotate the log file. --log-outputs must contain exactly one file path.";
         warning_unary_request_duration: Duration = "300ms" or "300ms",
-            "Time after which a request is logged as slow.";
+            "Log a warning for unary requests that take longer than this.";
     }
     Tracing {
         enable_distributed_tracing: bool = "false",
-            "Send traces.";
+            "Export OpenTelemetry traces to --distributed-tracing-address.";
         distributed_tracing_sampling_rate: i64 = "0",
-            "Traces sent per million.";
+            "Number of traces to sample per million, from 0 to 1000000.";
     }
     Features {
         corrupt_check_time: Duration = "0s",
-            "Time between two comparisons of the members' data; 0 for never.";
+            "Interval between corruption checks that compare the members' hashes. 0 disables them.";
         compact_hash_check_time: Duration = "1m",
-            "Time between two comparisons of the members' compaction hashes.";
+            "Interval between comparisons of the members' compaction hashes. Needs the \
+             CompactHashCheck gate.";
         compaction_batch_limit: i64 = "1000",
-            "Most revisions deleted in one batch of a compaction.";
+            "Maximum number of revisions deleted per compaction batch.";
         compaction_sleep_interval: Duration = "0s" or "10ms",
-            "Pause between two batches of a compaction.";
+            "Pause between compaction batches. 0 means 10ms.";
         watch_progress_notify_interval: Duration = "10m" or "10m",
-            "Time between two progress notifications of an idle watch.";
+            "Interval between progress notifications on idle watches.";
         warning_apply_duration: Duration = "100ms",
-            "Time after which applying an entry is logged as slow.";
+            "Log a warning if applying an entry takes longer than this.";
         bootstrap_defrag_threshold_megabytes: u64 = "0",
-            "Megabytes to regain for which a start defragments; 0 for never.";
+            "Defragment at startup if that frees at least this many MiB. 0 disables it.";
         max_learners: i64 = "1",
-            "Most learners that the cluster may have.";
+            "Maximum number of learners in the cluster, not counting --role=read members.";
         downgrade_check_time: Duration = "5s",
-            "Time between two checks whether a downgrade is complete; 0 for none.";
+            "Interval between checks for downgrade completion. 0 disables them.";
         snapshot_catchup_entries: u64 = "5000",
-            "Log entries kept beyond the newest droppable one, for slow members.";
+            "Number of entries kept when the Raft log is truncated, so that slow followers can \
+             catch up.";
     }
     Care {
         backup_retention_days: u64 = "7",
-            "Days back to which the backup can be restored; its newest state is always kept.";
+            "Point-in-time restore window of the backup, in days. The latest state is always kept.";
         backup_checkpoint_bytes: u64 = "67108864",
-            "Bytes of log between two checkpoints of the backup, at least.";
+            "Minimum bytes of Raft log between full checkpoints in the backup.";
         backup_trial_interval: Duration = "24h" or "24h",
-            "Time between two trial restores of the backup.";
+            "Interval between the leader's automatic restore tests (trials) of the backup.";
         backup_metadata_service: bool = "false",
-            "Ask the cloud's metadata service for the object store's credentials.";
+            "Fetch object store credentials from the cloud instance metadata service.";
         join_replace_after: Duration = "10m",
-            "Silence after which a member gives way to one that joins in its zone; 0 for never.";
+            "How long a member must be unreachable before a joining member in its zone replaces \
+             it. 0 disables this.";
         join_replace_interval: Duration = "1m",
-            "Least time between two replacements of a voter.";
+            "Minimum interval between automatic replacements of voting members.";
         digest_interval: Duration = "1s",
-            "Time between two comparisons of what has changed at the members; 0 for no comparisons.";
+            "Interval between corruption checks that compare digests of the members' recent \
+             changes. 0 disables them.";
         scrub_interval: Duration = "24h",
-            "Time between two readings of all files, and comparisons of all keys; 0 for never.";
+            "Interval between scrubs, which check all files for corruption and compare all keys. \
+             0 disables them.";
         enable_ui: bool = "false",
-            "Serve a page for people at /ui of the client URLs.";
+            "Serve the read-only web UI at /ui on the client URLs.";
     }
     Unsafe {
         force_new_cluster: bool = "false",
-            "Make a cluster of this member alone.";
+            "Force a new single-member cluster from this member's data, removing all other \
+             members.";
         unsafe_no_fsync: bool = "false",
-            "Do not wait for the disk: a machine that crashes loses acknowledged writes.";
+            "Disable fsync. A machine crash or power failure can lose acknowledged writes.";
     }
 }
 
-/// Bytes that a message may have beyond the request limit, so that a request that is slightly too
-/// large is refused with etcd's message.
+/// Allowance on top of `--max-request-bytes`, so that a slightly oversized request is decoded and
+/// rejected with etcd's error.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
 impl Settings {
-    /// Largest message of a client that is read at all, in bytes.
+    /// Returns the maximum size of a client message that the server will read.
     pub fn message_bytes_max(&self) -> usize {
         self.max_request_bytes + MESSAGE_OVERHEAD_BYTES
     }
 }
 
 impl Default for Settings {
-    /// The defaults of etcd.
+    /// Returns the flag defaults.
     fn default() -> Settings {
         let default = |name: &str| Settings::FLAGS.iter().find(|flag| flag.name == name);
         Settings::read(|name| default(name).map_or("", |flag| flag.default))
     }
 }
 
-/// The name of a field as a flag.
+/// Converts a field name to a flag name.
 const fn dashed<const LENGTH: usize>(name: &str) -> [u8; LENGTH] {
     let (mut dashed, mut at) = ([0; LENGTH], 0);
     while at < LENGTH {
@@ -218,7 +228,7 @@ const fn dashed<const LENGTH: usize>(name: &str) -> [u8; LENGTH] {
     dashed
 }
 
-/// `zero` is what 0 stands for.
+/// Parses a value, substituting `zero` if the result is 0.
 fn value<T: Plain>(text: Option<&str>, zero: Option<&str>) -> T {
     let read =
         |text| T::read(text).expect("values are checked when they are set, defaults by a test");

@@ -1,4 +1,4 @@
-//! `orrery certs`: two CAs, and certificates for members and clients.
+//! `orrery certs`: generates a client CA, a peer CA, and certificates for members and clients.
 
 use std::{
     ffi::OsString,
@@ -14,27 +14,28 @@ use clap::Parser;
 use base::tls::{CLIENT_CA_FILE, CaSet, PEER_CA_FILE, Pair, Usage, covers};
 use base::tool::{Parsed, parse};
 
-/// Make CAs and certificates for members and clients.
+/// Generate CAs and TLS certificates for members and clients.
 ///
-/// Writes ca, peer-ca, server, peer and etcdclient, each as .crt and .key. Existing ones that are
-/// still valid for the given hosts are kept. Give members client-ca.crt as --trusted-ca-file and
-/// peer-ca.crt as --peer-trusted-ca-file.
+/// Writes ca, peer-ca, server, peer and etcdclient, each as .crt and .key. Existing certificates
+/// that are valid for the given hosts are kept. Start members with client-ca.crt as
+/// --trusted-ca-file and peer-ca.crt as --peer-trusted-ca-file.
 #[derive(Debug, Parser)]
 #[command(name = "orrery certs")]
 struct Arguments {
-    /// Directory to write to; made if it is not there.
+    /// Output directory; created if it does not exist.
     #[arg(long, value_name = "DIR", visible_alias = "dir")]
     out: PathBuf,
 
-    /// Names and IP addresses at which members are reached.
+    /// Host names and IP addresses of the members, used as SANs.
     #[arg(long = "host", value_name = "NAME", num_args = 1.., value_delimiter = ',', required = true)]
     hosts: Vec<String>,
 
-    /// Years for which the certificates are valid.
+    /// Validity of the certificates, in years.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     years: u32,
 
-    /// Make a peer CA and a new peer certificate where an existing ca.crt also signs for peers.
+    /// If the existing ca.crt also signs peer certificates, create a separate peer CA and reissue
+    /// the peer certificate.
     #[arg(long)]
     separate_peer_ca: bool,
 }
@@ -42,17 +43,17 @@ struct Arguments {
 const SHARED_CA: &str = "warning: one CA signs for peers and clients, so a client's certificate \
                          can join the cluster as a voter; see --separate-peer-ca";
 
-/// `arguments` begin with the word `certs`.
+/// Runs the command. `arguments` must start with `certs`.
 pub(crate) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments = match parse(arguments).map_err(|it| anyhow!("certs: {}", it.message))? {
         Parsed::Print(text) => return Ok(base::tool::print(&text)),
         Parsed::Run(arguments) => arguments,
     };
     let made = make(&arguments).context("certs")?;
-    Ok(base::tool::print(&format!("{} certificates made in {}\n", made, arguments.out.display())))
+    Ok(base::tool::print(&format!("{} certificates issued in {}\n", made, arguments.out.display())))
 }
 
-/// How many certificates were made, the authority's not counted.
+/// Issues the missing or outdated certificates and returns their number, excluding CAs.
 fn make(arguments: &Arguments) -> anyhow::Result<usize> {
     let out = &arguments.out;
     DirBuilder::new()
@@ -70,10 +71,11 @@ fn make(arguments: &Arguments) -> anyhow::Result<usize> {
         ("peer", Usage::Both, cas.peers()),
         ("etcdclient", Usage::Client, cas.clients()),
     ] {
-        // Clients are known by their name, not by where they are.
+        // Clients are identified by common name, so they need no SANs.
         let hosts = if usage == Usage::Client { &[] } else { arguments.hosts.as_slice() };
         let is_foreign = authority.has_signed_as_another(&out.join(format!("{name}.crt")));
-        // The user has put a peer CA of their own beside an earlier peer certificate.
+        // The user has added their own peer CA, but the peer certificate is still from the client
+        // CA.
         let is_of_clients = name == "peer" && !cas.is_shared() && is_of_client_ca(out, name);
         if authority.is_new() || is_foreign || is_of_clients || !is_there(out, name, hosts) {
             authority.issue(out, name, hosts, usage)?;
@@ -126,7 +128,7 @@ mod tests {
         assert_eq!(make(&arguments(&out, &["*.m.local"])).unwrap(), 2);
     }
 
-    /// For `ca.crt`, `client-ca.crt` and `peer-ca.crt`: the certificates that each verifies.
+    /// Returns the certificates that each of `ca.crt`, `client-ca.crt` and `peer-ca.crt` verifies.
     fn trusted(out: &Path) -> [String; 3] {
         ["ca.crt", CLIENT_CA_FILE, PEER_CA_FILE].map(|ca| {
             let is_trusted = |name: &&str| {
@@ -165,7 +167,7 @@ mod tests {
         assert_eq!(std::fs::read_to_string(out.join("ca.crt")).unwrap(), ca.certificate());
     }
 
-    /// As earlier releases made them with an authority of the user's own.
+    /// Earlier releases wrote a wrong issuer name when the user supplied the CA.
     #[test]
     fn certificates_that_do_not_have_the_authoritys_name_are_made_again() {
         let folder = TempDir::new().unwrap();
@@ -179,7 +181,7 @@ mod tests {
         let misnamed = params.signed_by(&server, &issuer).unwrap();
         std::fs::write(out.join("server.crt"), misnamed.pem()).unwrap();
         assert_eq!(make(&arguments(out, &["m1"])).unwrap(), 1);
-        // A certificate that another authority has signed is the user's, and is kept.
+        // A certificate signed by another CA belongs to the user and is kept.
         let foreign = params.self_signed(&server).unwrap();
         std::fs::write(out.join("server.crt"), foreign.pem()).unwrap();
         assert_eq!(make(&arguments(out, &["m1"])).unwrap(), 0);

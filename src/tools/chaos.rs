@@ -1,8 +1,8 @@
-//! `orrery chaos`: breaks a part of a cluster that `orrery up` made, for a while.
+//! `orrery chaos`: injects temporary faults into a cluster created by `orrery up`.
 //!
-//! A process of its own does it, in a session of its own, and undoes it: when the time is up, when
-//! it is told to stop, and also when the process that asked for it is gone. Faults of the network
-//! also have a lease, after which the network undoes them by itself.
+//! A detached worker process injects the fault and reverts it when the duration ends or on SIGTERM,
+//! even if the invoking process has died. Network faults also have a lease, after which the
+//! simulated WAN clears them on its own.
 
 mod drill;
 mod fault;
@@ -28,22 +28,22 @@ use super::{
 };
 use base::tool::{Parsed, client::duration, parse};
 
-/// The longest that anything may stay broken.
+/// Maximum duration of a fault.
 const LASTING_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Break a part of the cluster, and mend it again.
+/// Inject a temporary fault into a local cluster created by `orrery up`.
 ///
-/// MEMBER is a member's name, or `leader`; REGION a region's, or `leader` for the one where the
-/// leader is.
+/// MEMBER is a member name, or `leader` for the current leader. REGION is a region name, or
+/// `leader` for the leader's region.
 #[derive(Debug, Parser)]
 #[command(name = "orrery chaos", disable_help_subcommand = true)]
 struct Arguments {
-    /// The directory that `orrery up` made.
+    /// Cluster directory created by `orrery up`.
     #[arg(long, short = 'o', global = true, value_name = "DIR", default_value = DIRECTORY)]
     #[arg(visible_alias = "dir")]
     output: PathBuf,
 
-    /// How long it stays broken: 500ms, 30s, 10m.
+    /// Duration of the fault, such as 500ms, 30s or 10m. At most 24h.
     #[arg(
         long = "for",
         global = true,
@@ -53,11 +53,11 @@ struct Arguments {
     )]
     lasting: Duration,
 
-    /// Do it even if no majority of the members is left.
+    /// Inject the fault even if the cluster loses quorum.
     #[arg(long, global = true)]
     without_majority: bool,
 
-    /// Do it in this process.
+    /// Inject the fault from this process instead of a detached worker.
     #[arg(long, global = true, hide = true)]
     in_person: bool,
 
@@ -69,65 +69,77 @@ struct Arguments {
 enum What {
     #[command(flatten)]
     One(One),
-    /// One fault after another, of all kinds.
+    /// Inject a sequence of faults with random targets, waiting for recovery between them.
     Drill(drill::Drill),
 }
 
 /// A single fault.
 #[derive(Debug, Subcommand)]
 enum One {
-    /// Kill a member's process; it is started again at the end.
+    /// Kill a member's process, and restart it when the fault ends.
     Kill {
+        /// Member name, or `leader`.
         #[arg(value_name = "MEMBER")]
         member: String,
     },
-    /// Freeze a member's process, like a machine that hangs; it goes on at the end.
+    /// Suspend a member's process to simulate a hung machine, and resume it when the fault ends.
     Pause {
+        /// Member name, or `leader`.
         #[arg(value_name = "MEMBER")]
         member: String,
     },
-    /// Kill all members of a zone and cut it off.
+    /// Simulate a zone outage: kill the zone's members and disconnect it.
     LoseZone {
+        /// Zone as REGION/ZONE, or `leader` for the leader's zone.
         #[arg(value_name = "REGION/ZONE")]
         zone: String,
     },
-    /// Kill all members of a region and cut it off, its clients too.
+    /// Simulate a region outage: kill the region's members and disconnect it, including its
+    /// clients.
     LoseRegion {
+        /// Region name, or `leader`.
         #[arg(value_name = "REGION")]
         region: String,
     },
-    /// Cut a region off from all others; its members and clients still reach each other.
+    /// Partition a region from all others. Its members and clients can still reach each other.
     Isolate {
+        /// Region name, or `leader`.
         #[arg(value_name = "REGION")]
         region: String,
     },
-    /// Cut one member off from all others.
+    /// Partition one member from all others.
     IsolateMember {
+        /// Member name, or `leader`.
         #[arg(value_name = "MEMBER")]
         member: String,
     },
-    /// Delay whatever leaves or reaches a region, each way.
+    /// Add latency to all traffic into and out of a region.
     Slow {
+        /// Region name, or `leader`.
         #[arg(value_name = "REGION")]
         region: String,
+        /// Latency added in each direction.
         #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "200ms")]
         by: Duration,
     },
-    /// Let nothing through from one region to another; the other way everything passes.
+    /// Drop all traffic from one region to another. The reverse direction is unaffected.
     Cut {
+        /// Region whose outgoing traffic is dropped.
         #[arg(value_name = "FROM")]
         from: String,
+        /// Region that no longer receives that traffic.
         #[arg(value_name = "TO")]
         to: String,
     },
-    /// Switch the write region, as planned: nothing is broken, and nothing is undone.
+    /// Perform a planned failover of the write region. This is not a fault and is not reverted.
     Switch {
+        /// The new write region.
         #[arg(value_name = "REGION")]
         region: String,
     },
 }
 
-/// `arguments` begin with the word `chaos`.
+/// Runs the command. `arguments` must start with `chaos`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let given = arguments.clone();
     let arguments: Arguments =
@@ -137,7 +149,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         };
     ensure!(
         !arguments.lasting.is_zero() && arguments.lasting <= LASTING_MAX,
-        "chaos: --for: more than nothing and at most 24h"
+        "chaos: --for must be greater than 0 and at most 24h"
     );
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("chaos: cannot start the runtime")?;
@@ -148,15 +160,15 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prefix of the names of processes that break something, before a number.
+/// Name prefix of worker process records, followed by a PID.
 const RECORD: &str = "chaos-";
 
-/// The processes that break something now, and undo it when they are told to stop.
+/// Returns the running workers. Each reverts its fault on SIGTERM.
 pub(super) fn under_way(output: &Output) -> anyhow::Result<Vec<Instance>> {
     output.all_running(output.recorded()?.iter().filter(|name| name.starts_with(RECORD)))
 }
 
-/// Has another process do it, and waits for it. Ending this one does not end that.
+/// Spawns a detached worker and waits for it. The worker survives if this process is killed.
 async fn have_it_done(dir: &Path, given: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let output = Output::new(dir)?;
     output.made()?;
@@ -172,7 +184,7 @@ async fn have_it_done(dir: &Path, given: Vec<OsString>) -> anyhow::Result<ExitCo
             _ = stop.recv() => {}
             _ = interrupt.recv() => {}
         }
-        // It has not been waited for, so the process id is still its own.
+        // The child has not been reaped, so its PID cannot have been reused.
         if let Some(pid) = child.id() {
             let pid = nix::unistd::Pid::from_raw(pid as i32);
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
@@ -181,7 +193,7 @@ async fn have_it_done(dir: &Path, given: Vec<OsString>) -> anyhow::Result<ExitCo
     let _ = std::fs::remove_file(&record);
     if status.code().is_none() {
         inject::mend_everything(&output, &output.made()?).await?;
-        bail!("the process that broke it was killed ({status}); everything is undone");
+        bail!("the fault injector was killed ({status}); all faults were reverted");
     }
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

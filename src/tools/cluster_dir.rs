@@ -1,4 +1,4 @@
-//! The directory that `orrery up` fills: what is where in it, and which processes belong to it.
+//! The cluster directory created by `orrery up`: its layout, state file and process records.
 
 mod connect;
 mod container;
@@ -31,10 +31,10 @@ use super::up::{
     ports::Ports,
 };
 
-/// Where it is unless `--output` says otherwise; as aks-engine has it.
+/// Default of `--output`, as in aks-engine.
 pub(crate) const DIRECTORY: &str = "_output";
 
-/// Names in the directory.
+/// File names in the directory.
 pub(crate) const STATE: &str = "orrery.json";
 pub(crate) const LOCK: &str = "orrery.lock";
 pub(crate) const TOPOLOGY: &str = "topology.json";
@@ -50,54 +50,54 @@ pub(crate) const COMPOSE: &str = "docker-compose.yml";
 pub(crate) const IMAGE: &str = "image";
 pub(crate) const KUBERNETES: &str = "kubernetes";
 
-/// The process that plays the network between the members.
+/// Name of the process that simulates the WAN between members.
 pub(crate) const NETWORK: &str = "wan";
 
 const FORMAT: u32 = 1;
 
-/// Modes of files, by which users may read them.
+/// Modes of ordinary and secret files.
 const FOR_ALL: u32 = 0o666;
 const FOR_ITS_OWNER: u32 = 0o600;
 
-/// Longest path of a socket: the kernel's bound, less the zero at the end.
+/// The kernel's limit on a Unix socket path, excluding the trailing NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// A directory, by a path that holds in any working directory.
+/// A cluster directory, held as an absolute path.
 #[derive(Clone, Debug)]
 pub(crate) struct Output {
     dir: PathBuf,
 }
 
-/// What a directory was made for.
+/// The persistent description of a local cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct State {
     pub(crate) format: u32,
-    /// A name with a number, different each time; the members' token.
+    /// A unique name for each deployment, used as the initial cluster token.
     pub(crate) deployment: String,
-    /// All that there is: during a change, both members that join and members that leave.
+    /// All members, including those joining or leaving during a change.
     pub(crate) plan: Plan,
     pub(crate) ports: Ports,
-    /// All of them are containers of a compose project, not processes.
+    /// Whether the cluster runs as containers of a Compose project instead of processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_contained: bool,
-    /// Numbers of the members' certificates, where they are not their places in the plan.
+    /// The members' certificate numbers, if they differ from their indexes in the plan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) certificates: Vec<usize>,
-    /// Members that the cluster has yet to take in.
+    /// Members that have not been added to the cluster yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) joining: Vec<String>,
-    /// The change that is under way, until it is done.
+    /// The reconfiguration in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) change: Option<Change>,
-    /// The control plane, where there is one.
+    /// The Kubernetes control plane, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes: Option<Plane>,
 }
 
 impl State {
     pub(crate) fn new(deployment: String, plan: Plan, ports: Ports) -> State {
-        // Founding members vote; the others join later.
+        // Initial members must vote, so read members join later.
         let readers = plan.members.iter().filter(|seat| seat.role == Role::Read);
         State {
             format: FORMAT,
@@ -112,7 +112,7 @@ impl State {
         }
     }
 
-    /// Names of all processes, the network's first.
+    /// Returns the names of all processes, starting with the WAN.
     pub(crate) fn processes(&self) -> impl Iterator<Item = &str> {
         std::iter::once(NETWORK).chain(self.plan.members.iter().map(|seat| seat.name.as_str()))
     }
@@ -147,7 +147,7 @@ impl Output {
         self.path(RUNNING).join(format!("{process}.json"))
     }
 
-    /// Names of all that was ever started here and not tidied away, running or not.
+    /// Returns the names of all process records, whether or not the process is running.
     pub(crate) fn recorded(&self) -> anyhow::Result<Vec<String>> {
         let dir = self.path(RUNNING);
         let entries = match fs::read_dir(&dir) {
@@ -159,13 +159,13 @@ impl Output {
         Ok(names.filter_map(name).collect())
     }
 
-    /// The process or container of that name, if it runs.
+    /// Returns the named process or container if it is running.
     pub(crate) fn running(&self, name: &str) -> anyhow::Result<Option<Instance>> {
         let instance: Option<Instance> = read(&self.record(name))?;
         Ok(instance.filter(Instance::is_running))
     }
 
-    /// Those of these names that run.
+    /// Returns the running instances among `names`.
     pub(crate) fn all_running(
         &self,
         names: impl IntoIterator<Item = impl AsRef<str>>,
@@ -174,26 +174,26 @@ impl Output {
         running.flatten().collect()
     }
 
-    /// What the directory was made for; `None` when there is nothing in it.
+    /// Loads the state, or returns `None` if the directory is empty or missing.
     ///
     /// # Errors
-    /// It was not made by `orrery up`, or by a later one.
+    /// Fails if the directory was not created by `orrery up`, or was created by a newer release.
     pub(crate) fn state(&self) -> anyhow::Result<Option<State>> {
         let state: Option<State> = read(&self.path(STATE))?;
         if let Some(state) = &state {
             ensure!(
                 state.format == FORMAT,
-                "{}: format {} is not known to this version",
+                "{}: unsupported format {}",
                 self.path(STATE).display(),
                 state.format
             );
             return Ok(Some(state.clone()));
         }
         match fs::read_dir(&self.dir) {
-            // A lock is all that a refused `orrery up` leaves.
+            // An `orrery up` that failed validation leaves only the lock file.
             Ok(mut entries) => match entries.find(|it| !it.as_ref().is_ok_and(is_lock)) {
                 Some(_) => bail!(
-                    "{} was not made by orrery up: it has no {STATE}; choose another --output",
+                    "{} was not created by orrery up: it has no {STATE}; choose another --output",
                     self.dir.display()
                 ),
                 None => Ok(None),
@@ -203,18 +203,18 @@ impl Output {
         }
     }
 
-    /// The same where there must be something.
+    /// Loads the state and fails if there is none.
     pub(crate) fn made(&self) -> anyhow::Result<State> {
-        let nothing = || format!("{}: there is nothing; orrery up makes it", self.dir.display());
+        let nothing = || format!("{}: no cluster found; run orrery up first", self.dir.display());
         self.state()?.with_context(nothing)
     }
 
-    /// Keeps other processes from starting or stopping something here.
+    /// Takes the lock that guards starting and stopping processes. Fails if it is held.
     pub(crate) fn lock(&self) -> anyhow::Result<Flock<File>> {
         self.lock_as(FlockArg::LockExclusiveNonblock)
     }
 
-    /// The same, after waiting for the process that has it.
+    /// Takes the lock, waiting if it is held.
     pub(crate) fn lock_in_turn(&self) -> anyhow::Result<Flock<File>> {
         self.lock_as(FlockArg::LockExclusive)
     }
@@ -224,14 +224,14 @@ impl Output {
         let file = File::create(&path).with_context(|| path.display().to_string())?;
         Flock::lock(file, how).map_err(|(_, error)| match error {
             nix::errno::Errno::EWOULDBLOCK => anyhow::anyhow!(
-                "{}: another orrery up or down is at work there",
+                "{}: another orrery up or down is running there",
                 self.dir.display()
             ),
             error => anyhow::Error::new(error).context(path.display().to_string()),
         })
     }
 
-    /// `None` for a file that is not there.
+    /// Reads a JSON file. Returns `None` if it does not exist.
     pub(crate) fn read_json<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
         read(&self.path(name))
     }
@@ -253,7 +253,7 @@ impl Output {
         self.write(name, &pretty(value)?)
     }
 
-    /// The same, readable only by the user.
+    /// Writes a JSON file that only its owner can read.
     pub(crate) fn write_secret_json(
         &self,
         name: impl AsRef<Path>,
@@ -271,10 +271,10 @@ fn pretty(value: &impl Serialize) -> serde_json::Result<String> {
     Ok(serde_json::to_string_pretty(value)? + "\n")
 }
 
-/// Writes a new file and renames it, so that half a file is never read; `mode` is less the umask.
+/// Writes a file atomically by renaming a temporary file. The umask applies to `mode`.
 fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let beside = path.with_added_extension("new");
-    // One that was left behind may be readable by other users.
+    // A leftover temporary file may be readable by other users.
     let _ = fs::remove_file(&beside);
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&beside)?;
     file.write_all(text.as_bytes())?;
@@ -282,7 +282,7 @@ fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     fs::rename(beside, path)
 }
 
-/// `None` for a file that is not there.
+/// Reads a JSON file. Returns `None` if it does not exist.
 fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
     let about = || path.display().to_string();
     match fs::read_to_string(path) {

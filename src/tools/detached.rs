@@ -1,4 +1,4 @@
-//! A process of ours that outlives the one that starts it.
+//! Spawns detached processes that outlive their parent.
 
 use std::{
     ffi::OsString,
@@ -12,19 +12,19 @@ use anyhow::{Context, bail};
 
 use super::cluster_dir::{Output, Process};
 
-/// What `orrery` is called with to become such a process. Not for people, so `--help` omits it.
+/// The internal subcommand that detaches a process. Not listed in `--help`.
 pub(super) const WORD: &str = "detached";
 
-/// For each process, the file that it runs.
+/// Link to the running executable.
 const OWN_FILE: &str = "/proc/self/exe";
 
-/// A command that, once spawned, runs this program with these arguments in a session of its own,
-/// and first of all writes to the file `record` which process it is.
+/// Builds a command that starts a new session, writes its process identity to `record`, and runs
+/// this binary with `arguments`.
 pub(super) fn command(record: &Path, arguments: impl IntoIterator<Item = OsString>) -> Command {
     command_of(&program(), record, arguments)
 }
 
-/// The same with another program.
+/// Like [`command`], but runs `binary`.
 pub(super) fn command_of(
     wanted: &Path,
     record: &Path,
@@ -35,8 +35,8 @@ pub(super) fn command_of(
     command
 }
 
-/// The same for one that `orrery up` starts under this name, with its log where it belongs; with
-/// this program or another.
+/// Builds a detached command for the `orrery up` process `name`, with output redirected to its log
+/// file. Runs this binary unless `binary` is set.
 pub(super) fn logged(
     output: &Output,
     name: &str,
@@ -46,38 +46,39 @@ pub(super) fn logged(
     let path = output.log(name);
     let about = || path.display().to_string();
     let log = File::options().create(true).append(true).open(&path).with_context(about)?;
-    // The old one is another process's.
+    // Any existing record belongs to an earlier process.
     let record = output.record(name);
     let _ = fs::remove_file(&record);
     let mut command = match wanted {
         Some(wanted) => command_of(wanted, &record, arguments),
         None => self::command(&record, arguments),
     };
-    // Variables that are meant for others, such as ETCD_*, would be flags.
+    // Clear the environment, because inherited ETCD_* variables would act as flags.
     command.env_clear().stdout(log.try_clone()?).stderr(log);
     Ok(command)
 }
 
-/// This program: by its path, after which its processes are called, unless another file has taken
-/// its place since, as a new release does.
+/// Returns the path of this binary, which gives child processes their name. Falls back to
+/// `/proc/self/exe` if the file has been replaced, as in an upgrade.
 pub(super) fn program() -> PathBuf {
     let path = fs::read_link(OWN_FILE).ok().filter(|path| path.exists());
     path.unwrap_or_else(|| OWN_FILE.into())
 }
 
-/// `arguments` are the word, the file, the program and its own arguments.
+/// Runs the subcommand. `arguments` are its name, the record file, a binary and that binary's
+/// arguments.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let [_, record, wanted, rest @ ..] = arguments.as_slice() else {
         bail!("{WORD}: expected a file and a program")
     };
-    nix::unistd::setsid().with_context(|| format!("{WORD}: cannot begin a session"))?;
+    nix::unistd::setsid().with_context(|| format!("{WORD}: setsid failed"))?;
     let record = Path::new(record);
     let written = Process::of_this().and_then(|process| process.write(record));
     written.with_context(|| record.display().to_string())?;
-    // It goes on as the same process, so what was written stays true.
+    // `exec` keeps the PID and start time, so the record stays valid.
     let mut command = Command::new(wanted);
     if Path::new(wanted) == program() {
-        // By another name it would be another tool.
+        // argv[0] selects the tool, so it must be `orrery`.
         command.arg0("orrery");
     }
     let error = command.args(rest).exec();

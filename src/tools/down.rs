@@ -1,4 +1,4 @@
-//! `orrery down`: ends what `orrery up` started, and removes what it made.
+//! `orrery down`: stops the processes that `orrery up` started and removes its files.
 
 use std::{ffi::OsString, fs, io, path::PathBuf, process::ExitCode, time::Duration};
 
@@ -13,17 +13,17 @@ use super::{
 };
 use base::tool::{Parsed, parse};
 
-/// Longer than a member takes to hand over its leadership and to flush.
+/// Long enough for a member to transfer leadership and flush.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Longer than a fault takes to be undone, for which members may have to start.
+/// Long enough to revert a fault, which may involve restarting members.
 const MENDING: Duration = Duration::from_secs(60);
 
-/// Stop the cluster that orrery up started, and remove all that it made.
+/// Stop a local cluster created by `orrery up` and remove its files.
 #[derive(Debug, Parser)]
 #[command(name = "orrery down")]
 struct Arguments {
-    /// Where orrery up put everything.
+    /// Cluster directory created by `orrery up`.
     #[arg(
         long,
         short = 'o',
@@ -34,12 +34,12 @@ struct Arguments {
     #[arg(visible_alias = "dir")]
     output: PathBuf,
 
-    /// Stop the processes and remove nothing, so that orrery up goes on with what is there.
+    /// Stop the processes but keep all files, so that `orrery up` can resume the cluster.
     #[arg(long)]
     keep_data: bool,
 }
 
-/// `arguments` begin with the word `down`.
+/// Runs the command. `arguments` must start with `down`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("down: {}", it.message))? {
@@ -53,10 +53,10 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 
 pub(super) fn down(output: &Output, keep_data: bool) -> anyhow::Result<String> {
     output.made()?;
-    // First of all: a process that undoes a fault starts what it killed, and needs the lock.
+    // Stop the chaos workers first: reverting a fault restarts killed processes and needs the lock.
     stop(&chaos::under_way(output)?, MENDING);
     let lock = output.lock()?;
-    // Read only now: the last holder of the lock may have made another cluster of it.
+    // Read the state under the lock, because the previous holder may have changed it.
     let state = output.made()?;
     let counts = stop_all(output, &state)?;
     let mut text = format!(
@@ -65,11 +65,11 @@ pub(super) fn down(output: &Output, keep_data: bool) -> anyhow::Result<String> {
         if state.is_contained { "containers" } else { "processes" }
     );
     if counts.1 > 0 {
-        text.push_str(&format!(" ({} did not stop by themselves)", counts.1));
+        text.push_str(&format!(" ({} had to be killed)", counts.1));
     }
     let dir = output.dir().display();
     if keep_data {
-        text.push_str(&format!("; kept all that is in {dir}\n"));
+        text.push_str(&format!("; kept all files in {dir}\n"));
         return Ok(text);
     }
     let left = remove(output, &state)?;
@@ -77,19 +77,19 @@ pub(super) fn down(output: &Output, keep_data: bool) -> anyhow::Result<String> {
     match left.as_slice() {
         [] => text.push_str(&format!("; removed {dir}\n")),
         left => {
-            text.push_str(&format!("; left in {dir} what others put there: {}\n", left.join(", ")))
+            text.push_str(&format!("; kept unrelated files in {dir}: {}\n", left.join(", ")))
         }
     }
     Ok(text)
 }
 
-/// Returns how many ran, and how many of those had to be ended.
+/// Stops all processes. Returns how many were running and how many had to be killed.
 pub(super) fn stop_all(output: &Output, state: &State) -> anyhow::Result<(usize, usize)> {
     let (network, members): (Vec<&str>, Vec<&str>) =
         state.processes().partition(|name| *name == cluster_dir::NETWORK);
-    // Processes that talk to members stop before them.
+    // Stop the members' clients first.
     let mut counts = kubernetes::stop_all(output, state, PATIENCE)?;
-    // Members before the network, so that they can tell each other.
+    // Stop the members before the WAN, so that they can still communicate while shutting down.
     for names in [members, network] {
         let running = output.all_running(names)?;
         counts.0 += running.len();
@@ -101,7 +101,8 @@ pub(super) fn stop_all(output: &Output, state: &State) -> anyhow::Result<(usize,
     Ok(counts)
 }
 
-/// Removes what `up` makes, and the directory unless something else is in it; returns what that is.
+/// Removes the files that `up` creates, and the directory if it is then empty. Returns the
+/// remaining file names.
 pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<String>> {
     let gone = |result: io::Result<()>, path: PathBuf| match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -115,7 +116,7 @@ pub(super) fn remove(output: &Output, state: &State) -> anyhow::Result<Vec<Strin
     }
     kubernetes::remove(output, state)?;
     let files = certificate_files(state);
-    // The state goes last: with it the directory is still known as one that `up` made.
+    // Remove the state file last, because it marks the directory as created by `up`.
     let others = [
         cluster_dir::TOPOLOGY,
         JOURNAL,

@@ -1,4 +1,4 @@
-//! Asking an API server by kubectl: users have it too, and get the same answers.
+//! Queries the Kubernetes API server through kubectl, so that users can reproduce the results.
 
 use std::{
     io,
@@ -12,31 +12,30 @@ use tokio::{io::AsyncWriteExt, process::Command};
 
 use super::cluster_dir::{self, Output, State};
 
-/// How long a request may take.
 const REQUEST_TIMEOUT: &str = "--request-timeout=10s";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("there is no kubectl")]
+    #[error("kubectl not found")]
     Missing,
     #[error("kubectl: {0}")]
     Unusable(#[from] io::Error),
-    /// The last thing that it said.
+    /// The last line of kubectl's stderr.
     #[error("{0}")]
     Said(String),
 }
 
-/// The program, and the server that it asks.
+/// A kubectl binary and the API server to query.
 pub(super) struct Kubectl {
     program: PathBuf,
-    /// What it keeps of what it has learnt; otherwise that goes into a person's home.
+    /// Cache directory, which would otherwise be in the user's home.
     cache: PathBuf,
     kubeconfig: PathBuf,
-    /// Instead of the first server of the kubeconfig.
+    /// Overrides the server in the kubeconfig.
     server: Option<String>,
 }
 
-/// A node by its name, and whether it is Ready.
+/// A Kubernetes node and its Ready condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) name: String,
@@ -44,7 +43,7 @@ pub(super) struct Node {
 }
 
 impl Kubectl {
-    /// The one that came with the control plane's programs, or the one that is on the path.
+    /// Uses the kubectl that came with the control plane binaries, or else the one in PATH.
     pub(super) fn new(output: &Output, state: &State, kubeconfig: &Path) -> Kubectl {
         let own = state.kubernetes.as_ref().map(|plane| plane.kubectl().to_owned());
         Kubectl {
@@ -59,7 +58,7 @@ impl Kubectl {
         Kubectl { server: Some(server), ..self }
     }
 
-    /// What it prints; `input` is what `--filename=-` reads.
+    /// Runs kubectl with `input` on stdin and returns its stdout.
     pub(super) async fn ask(&self, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Error> {
         let mut command = Command::new(&self.program);
         command.arg("--kubeconfig").arg(&self.kubeconfig).arg("--cache-dir").arg(&self.cache);
@@ -73,7 +72,7 @@ impl Kubectl {
             _ => Error::Unusable(error),
         })?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A kubectl that does not read has something to say.
+            // If kubectl exits without reading, its own error is reported below.
             let _ = stdin.write_all(input).await;
         }
         let answer = child.wait_with_output().await?;
@@ -90,7 +89,7 @@ impl Kubectl {
 }
 
 fn parse(nodes: &[u8]) -> anyhow::Result<Vec<Node>> {
-    let nodes: Value = serde_json::from_slice(nodes).context("what kubectl prints")?;
+    let nodes: Value = serde_json::from_slice(nodes).context("invalid kubectl output")?;
     let node = |node: &Value| {
         let conditions = node["status"]["conditions"].as_array();
         let mut conditions = conditions.into_iter().flatten();

@@ -1,5 +1,5 @@
-//! The tools that come with the server: they speak to members as any client does, and start them as
-//! any program.
+//! Command-line tools. They use only the client API of members, and start members as ordinary
+//! processes.
 
 mod certs;
 mod chaos;
@@ -18,10 +18,10 @@ mod wan;
 
 use std::{ffi::OsString, process::ExitCode};
 
-/// Runs with the arguments after the program's name, which begin with the tool's.
+/// A tool's entry point. The arguments start with the tool's name.
 pub type Tool = fn(Vec<OsString>) -> anyhow::Result<ExitCode>;
 
-/// The tools that people run, by their names.
+/// User-facing tools, by name.
 pub const COMMANDS: [(&str, Tool); 10] = [
     ("certs", certs::run),
     ("cluster", migration::run),
@@ -35,14 +35,14 @@ pub const COMMANDS: [(&str, Tool); 10] = [
     ("wan", wan::run),
 ];
 
-/// Those that the tools start for themselves.
+/// Subcommands that the tools use internally.
 const INTERNAL: [(&str, Tool); 3] = [
     (detached::WORD, detached::run),
     (supervisor::WORD, supervisor::run),
     (supervisor::BOUND, supervisor::become_bound),
 ];
 
-/// The tool that a first argument asks for; `None` where it is meant for the server.
+/// Looks up a tool by name. `None` means that the argument is for the server crate.
 pub fn named(word: &str) -> Option<Tool> {
     COMMANDS.iter().chain(&INTERNAL).find(|(name, _)| *name == word).map(|(_, tool)| *tool)
 }

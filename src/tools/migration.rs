@@ -1,5 +1,6 @@
-//! `orrery cluster`: watching over a running etcd, keeping a standby of it, moving it here and
-//! back. Flags that reach the Orrery are etcdctl's; the others, and the states, are Azure Arc's.
+//! `orrery cluster`: monitors a running etcd, keeps a standby of it, and migrates from it live,
+//! with rollback. The connection flags follow etcdctl; the other flags and the state names follow
+//! Azure Arc.
 
 mod json;
 mod show;
@@ -28,15 +29,15 @@ use base::{
     },
 };
 
-/// Watch over a running etcd, keep a standby of it, move it here while it runs, and back.
-/// --endpoints names the Orrery that does so.
+/// Monitor a running etcd cluster, keep a standby of it, migrate from it live, or roll back.
+/// --endpoints is the Orrery cluster; the etcd cluster is called the source.
 #[derive(Debug, Parser)]
 #[command(name = "orrery cluster", disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    #[command(flatten, next_help_heading = "Reaching the Orrery")]
+    #[command(flatten, next_help_heading = "Connection options (Orrery cluster)")]
     connection: Connection,
 
     #[command(subcommand)]
@@ -45,38 +46,40 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Watch over a cluster, which changes nothing there. Given again, it replaces endpoints and
-    /// certificates.
+    /// Connect a source cluster and monitor it, without modifying it. Run again to update its
+    /// endpoints and certificates.
     Connect(Box<Connect>),
-    /// List the connected clusters.
+    /// List the connected source clusters.
     List,
-    /// Show members, size, what is written, certificates, and what would hinder a move.
+    /// Show a source cluster's members, size, write activity, certificate expiry and migration
+    /// blockers.
     Show(Named),
-    /// Take over from the source of this standby, while its clients go on.
+    /// Make this standby the primary in place of its source, while clients stay connected.
     Cutover {
         #[command(flatten)]
         planned: Planned,
-        /// Refuse if a client has written or renewed a lease at the source directly within this
-        /// time, an hour at most. An API server writes every ten seconds.
+        /// Refuse to cut over if a client wrote or renewed a lease directly on the source within
+        /// this period (at most 1h). kube-apiserver writes every 10 seconds.
         #[arg(long, value_name = "TIME", value_parser = duration, default_value = "15s")]
         quiet_for: Duration,
     },
-    /// Give the writes back to the source, and be its standby again.
+    /// Reverse a cutover: make the source the primary and this cluster its standby again.
     Rollback {
         #[command(flatten)]
         planned: Planned,
-        /// Overwrite users, and keys of a moved prefix, that others have changed at the source.
+        /// Overwrite users, and keys of a migrated prefix, that were changed directly on the
+        /// source.
         #[arg(long)]
         force: bool,
     },
-    /// Forget a connection. Both clusters keep their data.
+    /// Remove the connection to a source cluster. Both clusters keep their data.
     Delete {
         #[command(flatten)]
         planned: Planned,
-        /// Also if clients write through this standby, or its source does not answer.
+        /// Remove it even if clients are writing through this standby or the source is unreachable.
         #[arg(long)]
         force: bool,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long, short = 'y')]
         yes: bool,
     },
@@ -84,7 +87,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Named {
-    /// The name of the connection.
+    /// Name that identifies the source cluster's connection.
     #[arg(long, short = 'n', value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
 }
@@ -93,7 +96,7 @@ struct Named {
 struct Planned {
     #[command(flatten)]
     named: Named,
-    /// Check everything and print the plan, but do nothing.
+    /// Run all checks and print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
@@ -102,28 +105,29 @@ struct Planned {
 struct Connect {
     #[command(flatten)]
     planned: Planned,
-    /// Keep a copy in step, which serves reads and watches and passes writes on. The Orrery must
-    /// be empty.
+    /// Keep a synchronized copy that serves reads and watches and forwards writes to the source.
+    /// The Orrery cluster must be empty.
     #[arg(long)]
     standby: bool,
-    /// The standby refuses writes.
+    /// Reject writes on the standby instead of forwarding them.
     #[arg(long, requires = "standby")]
     read_only: bool,
-    /// Keep and move only the keys that begin with this, such as /registry/events. Requests about
-    /// other keys are passed on, also after a cutover.
+    /// Copy and migrate only the keys with this prefix, such as /registry/events. Requests for
+    /// other keys are forwarded to the source, even after cutover.
     #[arg(long, requires = "standby", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefix: Option<String>,
-    /// Also if the cluster does not answer now, or the name stands for another one.
+    /// Connect even if the source is unreachable, or the name already refers to a different
+    /// cluster.
     #[arg(long)]
     force: bool,
     #[command(
         flatten,
-        next_help_heading = "Reaching the cluster, from every member of the Orrery"
+        next_help_heading = "Source cluster options (used by every Orrery member)"
     )]
     source: source::Flags,
 }
 
-/// `arguments` begin with the word `cluster`.
+/// Runs the command. `arguments` must start with `cluster`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Parsed::Print(text) => Ok(text),
@@ -132,7 +136,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 }
 
 impl Arguments {
-    /// What is to be printed.
+    /// Runs the command and returns its output.
     fn run(self) -> Result<String, Failure> {
         let (order, connection) = (self.command.order()?, &self.connection);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -211,7 +215,7 @@ impl Command {
 async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse, Failure> {
     let channel: Channel = connection.dial_any().await.map_err(|failure| {
         let at = connection.redacted_endpoints().join(",");
-        Failure { message: format!("no Orrery answers at {at}: {}", failure.message), ..failure }
+        Failure { message: format!("cannot reach Orrery at {at}: {}", failure.message), ..failure }
     })?;
     let user = connection.as_user(channel.clone()).await?;
     let mut client = ClustersClient::with_interceptor(channel, user);
@@ -230,21 +234,21 @@ async fn give(connection: &Connection, order: Order) -> Result<ClustersResponse,
         Code::FailedPrecondition => failed(status.message()),
         Code::Unimplemented => Failure::new(
             Exit::BadFeature,
-            "--endpoints must name an Orrery of a release that connects clusters; the cluster to \
-             connect is named by --source-endpoints",
+            "--endpoints must point to an Orrery release that supports migration; specify the \
+             source cluster with --source-endpoints",
         ),
         Code::Unknown | Code::Unavailable | Code::Cancelled if may_change => {
             let Failure { exit, message } = of_status(status);
             Failure::new(
                 exit,
-                format!("{message}; it may have been carried out, see `orrery cluster list`"),
+                format!("{message}; it may have taken effect, see `orrery cluster list`"),
             )
         }
         _ => of_status(status),
     })
 }
 
-/// Asks whoever sits at the terminal.
+/// Shows the steps and prompts for confirmation.
 fn confirm(steps: &[String]) -> Result<(), Failure> {
     if io::stdin().is_terminal() {
         eprintln!("{}", steps.join("\n"));

@@ -1,5 +1,5 @@
-//! `orrery throughput`: budgets of request units and limits, what they are used for, and what a
-//! cluster can do. Flags that reach the cluster are etcdctl's; the others are Cosmos DB's.
+//! `orrery throughput`: manages rate limits and prefix quotas, shows usage, and measures capacity.
+//! Connection flags follow etcdctl; the others follow Cosmos DB.
 
 mod calibrate;
 mod change;
@@ -28,18 +28,19 @@ use base::{
     },
 };
 
-/// How often a change is made again because somebody else's has come in between.
+/// Maximum attempts at a change that conflicts with concurrent updates.
 const ATTEMPTS: usize = 10;
 
-/// Give tenants budgets of request units, see what they use, and measure what the cluster can do.
-/// Without --endpoints, the cluster is the one that `orrery up` runs here, if there is one.
+/// Manage per-tenant rate limits (budgets, in request units per second) and storage quotas, and
+/// measure cluster capacity. Without --endpoints, uses the local `orrery up` cluster if one is
+/// running.
 #[derive(Debug, Parser)]
 #[command(name = "orrery throughput", disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    #[command(flatten, next_help_heading = "Connection options")]
     connection: Connection,
 
     #[command(subcommand)]
@@ -48,19 +49,21 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the budgets and limits, and who has used what in the last hour.
+    /// Show the rate limits, prefix quotas, and each tenant's usage over the last hour.
     Show,
-    /// Change budgets or limits, at once and on all members. What is not named stays as it is.
+    /// Change rate limits or prefix quotas, effective immediately on all members. Settings that are
+    /// not specified stay unchanged.
     Set(Box<change::Flags>),
-    /// Load the cluster fully for a while, and say how many request units a second that were.
+    /// Saturate the cluster with load and report its capacity in request units per second (RU/s).
+    /// Writes and then deletes keys under /orrery-calibrate/.
     Calibrate {
-        /// For each of writes, reads and lists.
+        /// Duration of each of the three phases: writes, reads and lists.
         #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
         time: Duration,
     },
 }
 
-/// `arguments` begin with the word `throughput`.
+/// Runs the command. `arguments` must start with `throughput`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Parsed::Print(text) => Ok(text),
@@ -69,7 +72,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 }
 
 impl Arguments {
-    /// What is to be printed.
+    /// Runs the command and returns its output.
     fn run(mut self) -> Result<String, Failure> {
         cluster_dir::reach(&mut self.connection, None).map_err(failed)?;
         let (connection, format) = (&self.connection, self.output.format);
@@ -88,14 +91,14 @@ impl Arguments {
     }
 }
 
-/// Makes a change at the cluster that `orrery up` has made in a directory.
+/// Applies a change to the local cluster in `dir`.
 pub(crate) async fn apply_in(dir: &Path, change: &Change) -> anyhow::Result<()> {
     let mut connection = Connection::plain();
     cluster_dir::reach(&mut connection, Some(dir))?;
     apply(&connection, Some(change)).await.map(drop).map_err(|failure| anyhow!(failure.message))
 }
 
-/// Makes a change, if there is one, and returns what is in force then.
+/// Applies `change`, if any, and returns the active configuration and usage.
 async fn apply(
     connection: &Connection,
     change: Option<&Change>,
@@ -127,7 +130,7 @@ async fn apply(
             set => return Ok(set.map_err(refused)?.into_inner()),
         }
     }
-    Err(failed("somebody else keeps changing the budgets"))
+    Err(failed("too many concurrent changes to the rate limits"))
 }
 
 fn refused(status: Status) -> Failure {
@@ -135,7 +138,7 @@ fn refused(status: Status) -> Failure {
         Code::FailedPrecondition => failed(status.message()),
         Code::Unimplemented => Failure::new(
             Exit::BadFeature,
-            "--endpoints must name an Orrery of a release that has budgets",
+            "--endpoints must point to an Orrery release that supports rate limits",
         ),
         _ => of_status(status),
     }

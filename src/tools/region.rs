@@ -1,5 +1,5 @@
-//! `orrery region`: where the leader should be, by region, and switching it. Flags of connections
-//! and formats are etcdctl's, terms are Azure's.
+//! `orrery region`: leader placement and failover between regions. Connection and output flags
+//! follow etcdctl; the terminology follows Azure Cosmos DB.
 
 mod recover;
 mod show;
@@ -34,7 +34,7 @@ use base::{
 use recover::ForceRecover;
 use show::Format;
 
-/// Say in which region the leader should be, and switch it.
+/// Manage regions, leader placement and regional failover.
 #[derive(Debug, Parser)]
 #[command(name = "orrery region", disable_help_subcommand = true)]
 struct Arguments {
@@ -42,8 +42,8 @@ struct Arguments {
     #[arg(short = 'w', long = "write-out", global = true, default_value = "table")]
     write_out: String,
 
-    /// The cluster that orrery up made there [default: the one in _output, if it runs and neither
-    /// --endpoints nor --cert is given].
+    /// Directory of a local cluster created by `orrery up` [default: _output, if that cluster is
+    /// running and neither --endpoints nor --cert is given].
     #[arg(long, short = 'o', global = true, value_name = "DIR", alias = "output-directory")]
     #[arg(visible_alias = "dir")]
     output: Option<PathBuf>,
@@ -59,68 +59,74 @@ struct Arguments {
 enum Wanted {
     #[command(flatten)]
     Account(Command),
-    /// Go on after the loss of a majority, with one of the remaining members. Without
-    /// --accept-data-loss it only says which they are and what they have.
+    /// Recover from a permanent loss of quorum by making a surviving member a new single-member
+    /// cluster. Without --accept-data-loss, only reports the survivors and their log positions.
     ForceRecover(ForceRecover),
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the regions by failover priority, their members, and the leader.
+    /// List the regions by failover priority, with their members and the leader.
     List,
-    /// Give each region of the account its failover priority, as eastus=0,westeurope=1,...
+    /// Set the failover priority of every region. Priority 0 is the write region, which hosts the
+    /// leader.
     SetPriorities {
+        /// All regions with their priorities, such as eastus=0,westeurope=1.
         #[arg(value_name = "REGION=PRIORITY", required = true, value_delimiter = ',')]
         priorities: Vec<String>,
         #[command(flatten)]
         force: Force,
     },
-    /// Make a region the write region, without losing anything.
+    /// Make a region the write region and move the leader there, without data loss.
     Failover {
-        /// The region that should lead.
+        /// The new write region.
         #[arg(long, value_name = "REGION")]
         to: String,
         #[command(flatten)]
         force: Force,
     },
-    /// Take a region out of service: no member there leads.
+    /// Take a region offline, so that none of its members becomes leader.
     Offline {
+        /// Region to take offline.
         #[arg(value_name = "REGION")]
         region: String,
         #[command(flatten)]
         force: Force,
     },
-    /// Put a region back into service, with the lowest priority.
+    /// Bring an offline region back online, with the lowest failover priority.
     Online {
+        /// Region to bring online.
         #[arg(value_name = "REGION")]
         region: String,
         #[command(flatten)]
         force: Force,
     },
-    /// Add a region that has members to the account, with the lowest priority.
+    /// Add a region to the region policy, with the lowest failover priority.
     Add {
+        /// Region to add. It must already have members.
         #[arg(value_name = "REGION")]
         region: String,
     },
-    /// Remove a region from the account; its members stay.
+    /// Remove a region from the region policy. Its members stay in the cluster.
     Remove {
+        /// Region to remove.
         #[arg(value_name = "REGION")]
         region: String,
     },
-    /// Make the account of regions, or change its rules.
+    /// Create or change the region policy: failover priorities, automatic failover and failback.
     Configure(Configure),
 }
 
 #[derive(Debug, clap::Args)]
 struct Force {
-    /// If there is no leader, since the write region is lost and no other may take over by itself:
-    /// have the next region stand for election. Nothing that was acknowledged is lost.
+    /// If there is no leader because the write region is lost and automatic failover is disabled,
+    /// start an election in the next region. No acknowledged write is lost.
     #[arg(long)]
     force: bool,
 }
 
 impl Force {
-    /// The password goes along: without a leader, no token is issued.
+    /// Includes the credentials in the request, because no token can be issued without a leader.
     fn by(self, login: Option<(&str, &str)>) -> Option<Forced> {
         let (user, password) = login.unwrap_or_default();
         self.force.then(|| Forced { user: user.to_owned(), password: password.to_owned() })
@@ -129,11 +135,11 @@ impl Force {
 
 #[derive(Debug, clap::Args)]
 struct Configure {
-    /// All regions with their failover priorities, as eastus=0,westeurope=1,...
+    /// All regions with their failover priorities, such as eastus=0,westeurope=1.
     #[arg(long, value_name = "REGION=PRIORITY", value_delimiter = ',')]
     locations: Vec<String>,
 
-    /// Whether another region takes over when the write region is lost.
+    /// Whether the next region takes over automatically when the write region is lost.
     #[arg(
         long,
         value_name = "true|false",
@@ -143,11 +149,12 @@ struct Configure {
     )]
     enable_automatic_failover: Option<bool>,
 
-    /// What happens once a region that was lost is back: nothing, or it leads again.
+    /// Whether a lost write region regains leadership automatically after it recovers.
     #[arg(long, value_name = "manual|automatic")]
     failback: Option<Back>,
 
-    /// How long it must have been healthy before it leads again.
+    /// How long a recovered region must be healthy before --failback=automatic returns leadership
+    /// to it.
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
     failback_after: Duration,
 }
@@ -158,7 +165,7 @@ enum Back {
     Automatic,
 }
 
-/// `arguments` begin with the word `region`.
+/// Runs the command. `arguments` must start with `region`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(parse::<Arguments>(arguments).and_then(|parsed| match parsed {
         Parsed::Print(text) => Ok(text),
@@ -167,7 +174,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 }
 
 impl Arguments {
-    /// What is to be printed.
+    /// Runs the command and returns its output.
     fn run(mut self) -> Result<String, Failure> {
         let format = Format::parse(&self.write_out)?;
         cluster_dir::reach(&mut self.connection, self.output.as_deref()).map_err(failed)?;
@@ -191,7 +198,7 @@ impl Arguments {
     }
 }
 
-/// What is asked of a member.
+/// A request to the Regions service.
 #[derive(Debug, PartialEq)]
 enum Ask {
     List,
@@ -249,7 +256,7 @@ impl Configure {
     }
 }
 
-/// Reads `eastus=0`, `westeurope=1` and so on.
+/// Parses `REGION=PRIORITY` pairs.
 fn locations(words: &[String]) -> Result<Vec<Location>, Failure> {
     let location = |word: &String| {
         let (name, priority) = word.split_once('=')?;
@@ -258,7 +265,7 @@ fn locations(words: &[String]) -> Result<Vec<Location>, Failure> {
     };
     let read = |word| {
         location(word).ok_or_else(|| {
-            let what = format!("{word:?} is no REGION=PRIORITY, such as eastus=0");
+            let what = format!("{word:?} is not REGION=PRIORITY, such as eastus=0");
             Failure::new(Exit::BadArguments, what)
         })
     };
@@ -293,25 +300,25 @@ impl Ask {
             Ask::Configure(request) => client.configure(request).await,
         };
         let changed = changed.map_err(|status| with_hint(status, forced))?;
-        let account = changed.into_inner().account.ok_or_else(|| failed("there is no account"))?;
+        let account = changed.into_inner().account.ok_or_else(|| failed("no region policy"))?;
         format.account(&account, begun.elapsed())
     }
 
-    /// All regions that the account is to have.
+    /// Builds the request that adds a region to `policy` or removes one.
     fn with_other_regions(
         &self,
         account: Option<Account>,
     ) -> Result<RegionsConfigureRequest, Failure> {
-        let none = "there is no account of regions yet; `orrery region configure` makes one";
+        let none = "there is no region policy yet; create one with `orrery region configure`";
         let known = account.ok_or_else(|| interrupted(none))?.locations;
         let mut names: Vec<String> = known.into_iter().map(|it| it.location_name).collect();
         match self {
             Ask::Add(name) if names.contains(name) => {
-                return Err(interrupted(format!("region {name} is in the account already")));
+                return Err(interrupted(format!("region {name} is already in the policy")));
             }
             Ask::Add(name) => names.push(name.clone()),
             Ask::Remove(name) if !names.contains(name) => {
-                return Err(interrupted(format!("region {name} is not in the account")));
+                return Err(interrupted(format!("region {name} is not in the policy")));
             }
             Ask::Remove(name) => names.retain(|known| known != name),
             Ask::List
@@ -322,7 +329,7 @@ impl Ask {
             | Ask::Configure(_) => (),
         }
         if names.is_empty() {
-            return Err(interrupted("an account needs a region at least"));
+            return Err(interrupted("cannot remove the last region"));
         }
         let location = |(failover_priority, location_name)| Location {
             location_name,
@@ -333,7 +340,7 @@ impl Ask {
         Ok(RegionsConfigureRequest { locations, ..RegionsConfigureRequest::default() })
     }
 
-    /// `None` where nothing can be forced.
+    /// Returns whether `--force` is set, or `None` if the request has no such option.
     fn is_forced(&self) -> Option<bool> {
         match self {
             Ask::SetPriorities(request) => Some(request.force.is_some()),
@@ -352,15 +359,15 @@ fn with_hint(status: Status, forced: Option<bool>) -> Failure {
         Some(false) if leaderless => Failure::new(
             exit,
             format!(
-                "{message}; if there is no leader because the write region is lost, --force has the \
-                 next region stand for election"
+                "{message}; if there is no leader because the write region is lost, --force \
+                 starts an election in the next region"
             ),
         ),
         Some(_) | None => Failure { exit, message },
     }
 }
 
-/// A refusal explains itself.
+/// Converts a status to a failure. Rejections are shown without the gRPC prefix.
 fn of_status(status: Status) -> Failure {
     interrupted(match status.code() {
         Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition | Code::Aborted => {

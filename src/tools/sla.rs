@@ -1,5 +1,5 @@
-//! `orrery sla`: what clients in each region were served, counted as Cosmos DB's agreement counts
-//! it.
+//! `orrery sla`: measures availability, latency and consistency from each region, by the
+//! definitions of the Cosmos DB SLA.
 
 mod check;
 mod diagram;
@@ -32,47 +32,50 @@ use base::{
     types::Level,
 };
 
-/// Requests a second of each kind from each region; more would measure this machine.
+/// Bounds of `--rate`. A higher rate would measure this machine rather than the cluster.
 const RATE_MAX: f64 = 1000.0;
 const RATE_MIN: f64 = 0.01;
 
-/// What reads of an etcd can be: linearizable and serializable.
+/// The levels that etcd supports: linearizable and serializable.
 const LEVELS_OF_ETCD: [Level; 2] = [Level::Strong, Level::Prefix];
 
-/// Probe every region of a cluster that `orrery up` made, and report what its clients were served.
+/// Measure availability, latency and consistency from every region of a local cluster created by
+/// `orrery up`. Exits with status 1 if a read is inconsistent or a write may be lost.
 #[derive(Debug, Parser)]
 #[command(name = "orrery sla")]
 struct Arguments {
-    /// The directory that `orrery up` made.
+    /// Cluster directory created by `orrery up`.
     #[arg(long, short = 'o', value_name = "DIR", default_value = DIRECTORY)]
     #[arg(visible_alias = "dir")]
     output: PathBuf,
 
-    /// How long to probe: 90s, 10m, 1h. Interrupted, it reports what it has so far.
+    /// How long to probe, such as 90s, 10m or 1h. If interrupted, reports the results so far.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration, default_value = "1m")]
     lasting: Duration,
 
-    /// Requests a second of each kind, from each region.
+    /// Requests per second from each region, for writes and for each read level.
     #[arg(long, default_value = "10")]
     rate: f64,
 
-    /// Levels of the reads, or `none` [default: all; strong,prefix of an etcd].
+    /// Comma-separated read consistency levels to probe (strong, bounded, session, prefix,
+    /// eventual), or `none` [default: all; strong,prefix against etcd].
     #[arg(long, value_name = "LEVELS", value_parser = levels)]
     levels: Option<Levels>,
 
-    /// How stale a bounded read may be.
+    /// Staleness bound of bounded reads.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "5s")]
     max_staleness: Duration,
 
-    /// Where the report goes: FILE.html, FILE.svg, FILE.json, FILE.jsonl.
+    /// Base path of the report files: FILE.html, FILE.svg, FILE.json, and the request history
+    /// FILE.jsonl.
     #[arg(long, value_name = "FILE", default_value = "sla-report")]
     report: PathBuf,
 
-    /// Probe nothing: make the report of a run whose history was kept (FILE.jsonl).
+    /// Build the report from a saved history (FILE.jsonl) instead of probing.
     #[arg(long, value_name = "HISTORY")]
     from: Option<PathBuf>,
 
-    /// The history of another server's run, to show next to this one.
+    /// Saved history of another server's run, to compare with in the report.
     #[arg(long, value_name = "HISTORY")]
     beside: Option<PathBuf>,
 
@@ -84,7 +87,7 @@ struct Arguments {
 #[derive(Clone, Debug)]
 struct Levels(Vec<Level>);
 
-/// `none`, or names with commas between.
+/// Parses `none` or comma-separated level names.
 fn levels(text: &str) -> Result<Levels, String> {
     match text {
         "none" => Ok(Levels(Vec::new())),
@@ -92,7 +95,7 @@ fn levels(text: &str) -> Result<Levels, String> {
     }
 }
 
-/// `arguments` begin with the word `sla`.
+/// Runs the command. `arguments` must start with `sla`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("sla: {}", it.message))? {
@@ -111,7 +114,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 fn make(arguments: &Arguments) -> anyhow::Result<Summary> {
     ensure!(
         (RATE_MIN..=RATE_MAX).contains(&arguments.rate),
-        "--rate {}: between {RATE_MIN} and {RATE_MAX} requests a second",
+        "--rate {}: must be between {RATE_MIN} and {RATE_MAX} requests per second",
         arguments.rate
     );
     ensure!(arguments.lasting >= Duration::from_secs(1), "--for: at least 1s");
@@ -121,7 +124,8 @@ fn make(arguments: &Arguments) -> anyhow::Result<Summary> {
         Some(file) => history(file)?,
         None => {
             Output::new(&arguments.output)?.made()?;
-            // Found now rather than after an hour. What an earlier run has left stays until then.
+            // Fail before the run if the history is not writable. An earlier history is kept until
+            // the run ends.
             let kept = arguments.report.with_added_extension("jsonl");
             let opened = fs::File::options().create(true).append(true).open(&kept);
             opened.with_context(|| kept.display().to_string())?;
@@ -162,7 +166,7 @@ fn probe(arguments: &Arguments) -> anyhow::Result<History> {
         (Some(Levels(levels)), server) => {
             let is_known = |level| server.is_none() || LEVELS_OF_ETCD.contains(level);
             if let Some(unknown) = levels.iter().find(|level| !is_known(level)) {
-                bail!("--levels {}: members that are no Orrery have none", unknown.name());
+                bail!("--levels {}: supported only by Orrery members", unknown.name());
             }
             levels.clone()
         }

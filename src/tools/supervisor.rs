@@ -1,5 +1,5 @@
-//! A program that is started again whenever it ends, as a kubelet does it for a control plane: a
-//! controller manager that has lost its lease, for one, ends.
+//! A minimal supervisor that restarts a process whenever it exits, as the kubelet does for control
+//! plane components. For example, a controller manager exits when it loses its lease.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -24,25 +24,24 @@ use tokio::{
 
 use super::detached;
 
-/// What `orrery` is called with to keep a program. Not for people, so `--help` omits it.
+/// The internal subcommand that runs the supervisor. Not listed in `--help`.
 pub(super) const WORD: &str = "kept";
 
-/// What the keeper calls `orrery` with to have it become the program.
+/// The internal subcommand that executes the supervised binary.
 pub(super) const BOUND: &str = "bound";
 
-/// A program that ends this soon after its first start was called wrongly, and would go on ending.
+/// A process that exits this soon after its first start is misconfigured and is not restarted.
 const FIRST_LASTS: Duration = Duration::from_secs(3);
 
-/// Between an end and the next start.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the program may take to stop.
+/// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// `arguments` are the word, the program and its own arguments.
+/// Runs the supervisor. `arguments` are the subcommand, a binary and its arguments.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let [_, program, rest @ ..] = arguments.as_slice() else { bail!("{WORD}: expected a program") };
-    // On this thread alone, which is the first: what it starts is bound to the thread.
+    // Stay on the main thread, because the parent-death signal is tied to the spawning thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(keep(program, rest)).context(WORD)
 }
@@ -60,10 +59,10 @@ async fn keep(program: &OsStr, arguments: &[OsString]) -> anyhow::Result<ExitCod
             }
         };
         if starts == 1 && began.elapsed() < FIRST_LASTS {
-            // The program has said why, and that stays the last word.
+            // Print nothing, so that the child's error stays the last line of the log.
             return Ok(ExitCode::FAILURE);
         }
-        eprintln!("orrery: {} ended ({status}) and is started again", program.display());
+        eprintln!("orrery: {} exited ({status}); restarting", program.display());
         if timeout(PAUSE, stop.recv()).await.is_ok() {
             break;
         }
@@ -78,7 +77,7 @@ fn spawn(program: &OsStr, arguments: &[OsString]) -> anyhow::Result<Child> {
 }
 
 async fn end(mut child: Child) -> anyhow::Result<()> {
-    // It has not been waited for, so the process id is still its own.
+    // The child has not been reaped, so its PID cannot have been reused.
     if let Some(pid) = child.id() {
         let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
     }
@@ -88,15 +87,15 @@ async fn end(mut child: Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Becomes a program that is killed when its keeper is gone. `arguments` are the word, the keeper's
-/// process id, the program and its own arguments.
+/// Executes a binary that is killed when its supervisor dies. `arguments` are the subcommand, the
+/// supervisor's PID, the binary and its arguments.
 pub(super) fn become_bound(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let [_, keeper, program, rest @ ..] = arguments.as_slice() else {
         bail!("{BOUND}: expected a process id and a program")
     };
     set_pdeathsig(Signal::SIGKILL)?;
-    // The keeper may have gone before that.
-    ensure!(keeper.to_str() == Some(&Pid::parent().to_string()), "{BOUND}: the keeper is gone");
+    // The supervisor may have died before the signal was set.
+    ensure!(keeper.to_str() == Some(&Pid::parent().to_string()), "{BOUND}: supervisor exited");
     let error = Command::new(program).args(rest).exec();
     Err(error).with_context(|| program.display().to_string())
 }

@@ -1,4 +1,4 @@
-//! The tools for a bad day, and for the day before: `backup`, `history`, `diff`, `undo`, `upgrade`.
+//! Backup, recovery and upgrade commands: `backup`, `history`, `diff`, `undo` and `upgrade`.
 
 use std::{ffi::OsString, io::IsTerminal, path::PathBuf, process::ExitCode, time::Duration};
 
@@ -25,95 +25,102 @@ pub(super) const WORDS: [&str; 5] = ["backup", "history", "diff", "undo", "upgra
 #[derive(Debug, Parser)]
 #[command(name = "orrery", no_binary_name = true, disable_help_subcommand = true)]
 enum Command {
-    /// See what a backup has and how it is doing, and make a cluster of it.
+    /// Inspect the continuous backup, and restore a cluster to a point in time.
     #[command(subcommand, disable_help_subcommand = true)]
     Backup(Backups),
-    /// Show how a key has changed.
+    /// Show the change history of a key.
     History(crate::cli::history::Arguments),
-    /// Show what has changed between two moments.
+    /// Show the changes between two revisions or points in time.
     Diff(crate::cli::history::diff::Arguments),
-    /// Write the values of an earlier moment as new ones, after showing what that would do.
+    /// Revert keys to an earlier revision or time by writing their old values. Shows the plan
+    /// first.
     Undo(crate::cli::history::undo::Arguments),
-    /// Prepare an upgrade to this program.
+    /// Prepare a rolling upgrade to the version of this binary.
     #[command(subcommand, disable_help_subcommand = true)]
     Upgrade(Upgrades),
 }
 
 #[derive(Debug, Subcommand)]
 enum Backups {
-    /// List the times and revisions that can be restored. Needs neither the key nor the cluster.
+    /// List the restorable time and revision ranges. Needs neither the encryption key nor a running
+    /// cluster.
     List(crate::cli::backup::List),
-    /// Ask a running cluster how far behind its backup is; exit status 1 if something is wrong.
+    /// Show the backup lag and health of a running cluster. Exits with status 1 if the backup is
+    /// unhealthy.
     Status(crate::cli::backup::Status),
-    /// Make the data directory of a member of a new cluster, or a snapshot for etcd.
+    /// Restore the backup to the data directory of a new cluster's member, or to an etcd snapshot
+    /// file.
     Restore(crate::cli::backup::restore::Arguments),
-    /// Read every object, restore the backup into a temporary directory, and compare it.
+    /// Verify the backup: read every object, restore into a temporary directory, and check the
+    /// result.
     Verify(crate::cli::backup::verify::Arguments),
 }
 
 #[derive(Debug, Subcommand)]
 enum Upgrades {
-    /// Check a running cluster, and show the order of its members and the way back; exit status 1
-    /// if something is in the way.
+    /// Check that a running cluster can be upgraded, and show the restart order and how to roll
+    /// back. Exits with status 1 if the upgrade is blocked.
     Check(crate::cli::upgrade::Arguments),
 }
 
-/// Where a backup is. The variables are those of a member.
+/// Flags that locate a backup. They read the same environment variables as the server.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "The backup")]
+#[command(next_help_heading = "Backup options")]
 pub(crate) struct Backup {
-    /// What members have as --backup-to.
+    /// URL of the backup store, as in the members' --backup-to.
     #[arg(long, value_name = "URL", env = "ETCD_BACKUP_TO", alias = "backup-to")]
     #[arg(hide_env_values = true)]
     pub(super) backup: Option<String>,
 
-    /// The key that it is encrypted with.
+    /// Path to the backup encryption key.
     #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_KEY_FILE")]
     pub(super) backup_key_file: Option<PathBuf>,
 
-    /// The object store's keys, as NAME=VALUE, if they are not in variables.
+    /// Path to a file of NAME=VALUE object store credentials, if they are not in the environment.
     #[arg(long, value_name = "FILE", env = "ETCD_BACKUP_CREDENTIALS_FILE")]
     backup_credentials_file: Option<PathBuf>,
 
-    /// Ask the cloud's metadata service for credentials.
+    /// Fetch object store credentials from the cloud instance metadata service.
     #[arg(long, env = "ETCD_BACKUP_METADATA_SERVICE", value_parser = clap::builder::BoolishValueParser::new())]
     backup_metadata_service: bool,
 
-    /// How long to wait for an object store that is busy.
+    /// How long to retry while the object store is busy.
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5m")]
     backup_timeout: Duration,
 
-    /// The cluster, if the backup has several; see `orrery backup list`.
+    /// Cluster ID to use if the backup holds several clusters; see `orrery backup list`.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     pub(super) cluster: Option<ClusterId>,
 
-    /// The history, if several have one cluster id; see `orrery backup list`.
+    /// History ID to use if several histories share a cluster ID; see `orrery backup list`.
     #[arg(long, value_name = "ID", value_parser = hexadecimal)]
     pub(super) history: Option<u64>,
 }
 
-/// What to do if the state that is asked for is not known.
+/// Controls what happens if the requested state is unavailable.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Fallback {
-    /// Take the nearest earlier state if a time is not covered, or the end of the backup is lost.
+    /// Use the nearest earlier state if the requested time is not covered or the end of the backup
+    /// is missing.
     #[arg(long)]
     pub(super) allow_earlier: bool,
 }
 
-/// A state as people name it.
+/// A revision or time given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Moment {
     Revision(i64),
-    /// Milliseconds since 1970 by this machine's clock, and how long ago, if it was given so.
+    /// Unix time in milliseconds by the local clock, and the age in milliseconds if the time was
+    /// relative.
     Time(i64, Option<i64>),
 }
 
-/// `arguments` begin with one of [`WORDS`].
+/// Runs a command. `arguments` must start with one of [`COMMANDS`].
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(tool::parse::<Command>(arguments).and_then(|parsed| match parsed {
         Parsed::Print(text) => Ok(text),
         Parsed::Run(command) => {
-            // Reads FAILPOINTS; does nothing except in a build for tests.
+            // Reads FAILPOINTS; a no-op except in test builds.
             let _failures = fail::FailScenario::setup();
             tokio::runtime::Runtime::new().map_err(failed)?.block_on(command.run_until_signal())
         }
@@ -121,11 +128,11 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 }
 
 impl Command {
-    /// A signal drops the work, which removes what it has decrypted.
+    /// Runs the command. A signal drops its future, which deletes any decrypted temporary data.
     async fn run_until_signal(self) -> Result<String, Failure> {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-        // Not without a terminal: a handler would defeat `nohup`.
+        // Handle SIGHUP only on a terminal, because a handler would defeat `nohup`.
         let hangup = std::io::stderr().is_terminal().then(|| signal(SignalKind::hangup()));
         let mut hangup = hangup.transpose().map_err(failed)?;
         tokio::select! {
@@ -137,7 +144,7 @@ impl Command {
         Err(interrupted("interrupted"))
     }
 
-    /// What is left to be printed.
+    /// Runs the command and returns its remaining output.
     async fn run(self) -> Result<String, Failure> {
         match self {
             Command::Backup(Backups::List(it)) => it.run().await,
@@ -153,7 +160,7 @@ impl Command {
 }
 
 impl Fallback {
-    /// The state of a history that a moment means.
+    /// Resolves `point` to a restore target in `history`.
     pub(super) async fn goal(self, history: &History, moment: Moment) -> Result<Goal, Failure> {
         match moment {
             Moment::Revision(revision) => Ok(Goal::Revision(revision)),
@@ -164,12 +171,12 @@ impl Fallback {
         }
     }
 
-    /// As [`Coverage::state`], with a warning if it is an earlier one.
+    /// Like [`Coverage::state`], but warns when falling back to an earlier state.
     pub(super) fn state(self, coverage: &Coverage, record: &str) -> Result<Mark, Failure> {
         let mark = coverage.state(self.allow_earlier, record).map_err(failed)?;
         if coverage.states.is_empty() {
             let (asked, taken) = (time(coverage.unix_ms), time(mark.unix_ms));
-            eprintln!("Warning: {asked} is not covered by {record}; taking {taken}.");
+            eprintln!("Warning: {asked} is not covered by {record}; using {taken}.");
         }
         Ok(mark)
     }
@@ -180,10 +187,10 @@ impl Backup {
         Choice { cluster: self.cluster, id: self.history, owner: None }
     }
 
-    /// `why` is said if none is named.
+    /// Opens the backup store. `reason` starts the error message if `--backup` is not set.
     pub(super) fn open(&self, why: &str) -> Result<Target, Failure> {
         let url =
-            self.backup.clone().ok_or_else(|| failed(format!("{why}; name one with --backup")))?;
+            self.backup.clone().ok_or_else(|| failed(format!("{why}; specify a backup with --backup")))?;
         let access = Access {
             url,
             key_file: self.backup_key_file.clone(),
@@ -205,19 +212,19 @@ fn hexadecimal(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| "expected hexadecimal digits".to_owned())
 }
 
-/// A revision, a time, or how long ago.
+/// Parses a revision, an RFC 3339 time, or a duration before now.
 pub(super) fn moment(text: &str) -> Result<Moment, String> {
     if let Ok(revision @ 1..) = text.parse() {
         return Ok(Moment::Revision(revision));
     }
-    // Go's `0` needs no unit, but here a plain number is a revision.
+    // Go accepts the duration `0` without a unit, but here a plain number is a revision.
     if text.parse::<i64>().is_err()
         && let Ok(ago) = duration(text.trim_end_matches(" ago"))
     {
         let ago_ms = ago.as_millis().try_into().unwrap_or(i64::MAX);
         return Ok(Moment::Time(now_ms().saturating_sub(ago_ms), Some(ago_ms)));
     }
-    let expected = "expected a revision, a time with its zone such as 2026-12-20T14:03:07Z, or how long ago, such as 10m";
+    let expected = "expected a revision, a time with its zone such as 2026-12-20T14:03:07Z, or an age such as 10m";
     let time = DateTime::parse_from_rfc3339(text).map_err(|_| expected)?;
     Ok(Moment::Time(time.timestamp_millis(), None))
 }

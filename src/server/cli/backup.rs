@@ -35,13 +35,13 @@ pub(crate) struct List {
 pub(crate) struct Status {
     #[command(flatten)]
     output: Output,
-    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    #[command(flatten, next_help_heading = "Connection options")]
     connection: Connection,
 }
 
 impl List {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let target = self.backup.open("there is no backup to list")?;
+        let target = self.backup.open("nothing to list")?;
         let histories = History::all(&target, &self.backup.choice()).await.map_err(failed)?;
         let mut rows = Vec::new();
         for history in &histories {
@@ -65,7 +65,7 @@ impl List {
     }
 }
 
-/// A row of the list.
+/// One restorable range.
 struct Row<'a> {
     history: &'a History,
     span: Span,
@@ -111,13 +111,13 @@ impl Status {
             .status(CareStatusRequest { check_backup: true })
             .await?;
         let members = members.ok_or_else(|| {
-            failed("--endpoints must name an Orrery of a release that makes backups")
+            failed("--endpoints must point to an Orrery release that supports backups")
         })?;
         let Some((leader, status)) = members.iter().find_map(|it| Some((it, it.backup.as_ref()?)))
         else {
             return Err(failed(match members.iter().any(|it| !it.backup_to.is_empty()) {
-                true => "no backup is made now: there is no leader, or it has no --backup-to",
-                false => "no backup is made: no member has --backup-to",
+                true => "backup is not running: there is no leader, or it has no --backup-to",
+                false => "backup is not configured: no member has --backup-to",
             }));
         };
         let BackupStatus { shipped, behind_ms, checkpoint, checkpoint_bytes, trial, .. } = *status;
@@ -145,7 +145,7 @@ impl Status {
             print(&format!("History:     {} ({})\n", history.name(), history.beginning()));
         }
         if !status.is_checked {
-            eprintln!("Warning: the leader's release does not check that the objects are there.");
+            eprintln!("Warning: the leader's release does not check that backup objects exist.");
         }
         if troubles.is_empty() { Ok(String::new()) } else { Err(failed(troubles.join("; "))) }
     }

@@ -1,4 +1,4 @@
-//! The program under the name of etcd's offline tool.
+//! Entry point when the binary is invoked as `etcdutl`.
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -15,14 +15,14 @@ use base::{
     },
 };
 
-/// Works on data directories and saved snapshots, with the commands of etcd's etcdutl.
+/// etcdutl-compatible commands for data directories and snapshot files.
 #[derive(Debug, Parser)]
 #[command(name = "etcdutl", disable_help_subcommand = true)]
 struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    /// Ignored: no command waits for a lock.
+    /// Accepted for etcdutl compatibility and ignored: no command waits for a file lock.
     #[arg(long, global = true, default_value = "10s")]
     timeout: String,
 
@@ -37,6 +37,7 @@ enum Command {
     Snapshot(Offline),
     /// Print the hash of the key history in a snapshot file.
     Hashkv {
+        /// Snapshot file to hash.
         #[arg(value_name = "FILE")]
         files: Vec<String>,
         /// Maximum revision to hash (default: latest revision).
@@ -45,24 +46,30 @@ enum Command {
     },
     /// Print the version.
     Version,
-    /// Not needed: prints what to do instead.
+    /// Accepted for etcdutl compatibility. Orrery needs no offline defragmentation; prints what to
+    /// do instead.
     Defrag {
+        /// Path to the data directory.
         #[arg(long, value_name = "DIR", default_value = "")]
         data_dir: String,
     },
-    /// Not needed: prints what to do instead.
+    /// Accepted for etcdutl compatibility. Orrery needs no schema migration; prints what to do
+    /// instead.
     Migrate {
+        /// Path to the data directory.
         #[arg(long, value_name = "DIR", default_value = "")]
         data_dir: String,
+        /// Target etcd version, as MAJOR.MINOR.
         #[arg(long, value_name = "VERSION", default_value = "")]
         target_version: String,
+        /// Accepted for etcdutl compatibility and ignored.
         #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false,
               default_missing_value = "true", action = clap::ArgAction::Set)]
         force: bool,
     },
 }
 
-/// `arguments` are those after the program's name.
+/// Runs an etcdutl command. `arguments` exclude the binary name.
 pub fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments = [vec!["etcdutl".into()], arguments].concat();
     failure::end(parse(arguments).and_then(|parsed| match parsed {
@@ -86,8 +93,8 @@ fn execute(arguments: Arguments) -> Result<String, Failure> {
         Command::Defrag { data_dir } => {
             ours("defrag", &data_dir)?;
             Ok(format!(
-                "{data_dir} needs no defragmentation: space is given back while the member runs; \
-                 `etcdctl defrag` asks it to do so at once\n"
+                "{data_dir} needs no defragmentation: a running member reclaims space \
+                 automatically, or immediately on `etcdctl defrag`\n"
             ))
         }
         Command::Migrate { data_dir, target_version, force: _ } => {
@@ -104,13 +111,13 @@ fn migrate(data_dir: &str, target: &str) -> Result<String, Failure> {
     match version::SERVER.starts_with(target) {
         true => Ok(format!("{data_dir} needs no migration: storage version up-to-date\n")),
         false => Err(failed(format!(
-            "{data_dir} does not hold etcd's data, so etcd's versions don't apply; to go to etcd \
-             {target}, save a snapshot and restore it with that release's etcdutl"
+            "{data_dir} is not an etcd data directory, so etcd versions do not apply; to move to \
+             etcd {target}, save a snapshot and restore it with that release's etcdutl"
         ))),
     }
 }
 
-/// Refuses a directory that is not a member's own.
+/// Fails unless `data_dir` is an Orrery data directory.
 fn ours(command: &str, data_dir: &str) -> Result<(), Failure> {
     if data_dir.is_empty() {
         return Err(Failure::new(Exit::Error, "required flag(s) \"data-dir\" not set"));
@@ -118,12 +125,12 @@ fn ours(command: &str, data_dir: &str) -> Result<(), Failure> {
     let path = std::path::Path::new(data_dir);
     if etcd_format::find(path).is_some() {
         return Err(failed(format!(
-            "{data_dir} holds data of etcd, which is never changed; {command} it with etcd's own \
-             etcdutl, or import it with `etcdutl snapshot restore {data_dir} --data-dir NEW`"
+            "{data_dir} holds etcd data, which Orrery never modifies; {command} it with etcd's \
+             own etcdutl, or import it with `etcdutl snapshot restore {data_dir} --data-dir NEW`"
         )));
     }
     match DataDir::holds_member(path) {
         true => Ok(()),
-        false => Err(failed(format!("{data_dir} holds no member's data"))),
+        false => Err(failed(format!("{data_dir} contains no member data"))),
     }
 }

@@ -1,4 +1,4 @@
-//! `orrery history`: the versions of one key, each by what it has changed.
+//! `orrery history`: shows each version of a key as a diff against the previous one.
 
 pub(crate) mod changes;
 pub(crate) mod diff;
@@ -41,26 +41,27 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    // `--key` is that of the client's certificate.
+    // The ID `key` is taken by `--key`, the client TLS key.
+    /// Key whose history to show.
     #[arg(id = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key: String,
 
-    /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m. What is
-    /// compacted comes from the backup [default: as far back as the cluster itself has it].
+    /// Show versions since a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m.
+    /// Compacted versions are read from the backup [default: all versions in the cluster].
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     since: Option<Moment>,
 
     #[command(flatten)]
     fallback: Fallback,
 
-    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    #[command(flatten, next_help_heading = "Connection options")]
     connection: Connection,
 
     #[command(flatten)]
     backup: Backup,
 }
 
-/// By revision.
+/// Versions of a key, by revision.
 type Versions = BTreeMap<i64, KeyVersion>;
 
 impl Arguments {
@@ -87,7 +88,7 @@ impl Arguments {
             }
         } else if floor > 0 {
             text = format!(
-                "What was replaced or deleted before revision {floor} is compacted; --since reads it from a backup.\n"
+                "History before revision {floor} is compacted; use --since to read it from a backup.\n"
             );
         }
         let (key, mut report) = (kubernetes::key(&key), Report::new(self.output.format));
@@ -115,7 +116,7 @@ impl Arguments {
         Ok(String::new())
     }
 
-    /// The state that `--since` names; `None` for all versions that the cluster has.
+    /// Resolves `--since`. `None` means all versions in the cluster.
     async fn start<'a>(
         &'a self,
         cluster: &'a Cluster,
@@ -124,10 +125,10 @@ impl Arguments {
         let Some(since) = self.since else { return Ok(None) };
         let past = Past::of(cluster, &self.key, &self.backup, self.fallback).await?;
         match past.state(Some(since)).await {
-            // Nothing is compacted, so no version since then can be missing.
+            // Nothing is compacted, so no version can be missing.
             Err(_) if floor == 0 && past.is_before_memory(since).await => {
                 eprintln!(
-                    "Warning: the cluster remembers no time that early; all versions follow."
+                    "Warning: that time predates the cluster's time index; showing all versions."
                 );
                 Ok(None)
             }
@@ -136,7 +137,7 @@ impl Arguments {
     }
 }
 
-/// What the cluster has, and its compaction floor.
+/// Returns the key's versions in the cluster, and the compact revision.
 async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure> {
     let mut versions = Versions::new();
     loop {
@@ -144,7 +145,7 @@ async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure
         let page = cluster.care().history(HistoryRequest { key: key.clone(), before }).await;
         let page = page.map_err(|status| match status.code() {
             Code::Unimplemented => {
-                failed("--endpoints must name an Orrery of a release that tells histories")
+                failed("--endpoints must point to an Orrery release that supports key history")
             }
             _ => of_status(status),
         })?;
@@ -157,7 +158,7 @@ async fn here(cluster: &Cluster, key: &Bytes) -> Result<(Versions, i64), Failure
     }
 }
 
-/// The versions between a restored state and the floor.
+/// Replays the backup from a restored state to the compact revision and returns the key's versions.
 async fn replayed(
     restored: &mut Restored,
     key: &Bytes,

@@ -1,4 +1,4 @@
-//! The flags that say which member of which new cluster something is restored as.
+//! Flags that define the member and cluster created by a restore.
 
 use std::{path::PathBuf, time::UNIX_EPOCH};
 
@@ -18,23 +18,23 @@ use base::{
 
 #[derive(Debug, Args)]
 pub(super) struct NewMember {
-    /// The data directory to create.
+    /// Path of the data directory to create; NAME.orrery if empty.
     #[arg(long, value_name = "DIR", default_value = "")]
     data_dir: String,
 
-    /// All members of the new cluster, with their peer URLs.
+    /// All members of the restored cluster, with their peer URLs.
     #[arg(long, value_name = "NAME=URL,...", default_value = "default=http://localhost:2380")]
     initial_cluster: String,
 
-    /// The new cluster's token, the same for all its members.
+    /// Initial cluster token of the restored cluster. Must be the same for all members.
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     pub(super) initial_cluster_token: String,
 
-    /// The URLs at which other members reach this one.
+    /// This member's peer URLs, as advertised to the rest of the cluster.
     #[arg(long, value_name = "URL,...", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
 
-    /// This member's name.
+    /// Name of this member. Must appear in --initial-cluster.
     #[arg(long, default_value = "default")]
     name: String,
 }
@@ -47,7 +47,7 @@ impl NewMember {
         }
     }
 
-    /// The member and its cluster, with the ids that etcd would compute.
+    /// Returns the member's identity and its cluster, with the IDs that etcd would compute.
     pub(super) fn cluster(&self) -> Result<(Identity, Restored), Failure> {
         let token = self.initial_cluster_token.clone();
         let founding = Founding::parse(&self.initial_cluster, ClusterState::New, token);

@@ -1,13 +1,13 @@
-//! A progress bar for slow work, on a terminal only.
+//! A progress bar for slow operations, shown only on a terminal.
 
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Work that is done sooner needs no bar.
+/// Delay before the bar appears, so that quick operations show none.
 const SHOWN_AFTER: Duration = Duration::from_secs(2);
 
-/// Bytes between two looks at the clock.
+/// Minimum progress between updates, to limit clock reads.
 const STEP_BYTES: u64 = 1 << 20;
 
 pub(crate) struct Progress {
@@ -16,18 +16,18 @@ pub(crate) struct Progress {
     is_shown: bool,
     next: u64,
     step: u64,
-    /// What [`Progress::add`] has counted.
+    /// Running total of [`Progress::add`].
     done: u64,
 }
 
 impl Progress {
-    /// For work that is counted in bytes.
+    /// Creates a bar that counts bytes.
     pub(super) fn new(what: &'static str) -> Progress {
         let style = "{msg} [{bar:40}] {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
         Progress::styled(what, style, STEP_BYTES)
     }
 
-    /// For work that is counted in keys.
+    /// Creates a bar that counts keys.
     pub(super) fn of_keys(what: &'static str) -> Progress {
         Progress::styled(what, "{msg} [{bar:40}] {human_pos}/{human_len} keys, {eta} left", 1)
     }
@@ -42,7 +42,7 @@ impl Progress {
         Progress { bar, start: Instant::now(), is_shown: false, next: 0, step, done: 0 }
     }
 
-    /// As [`Progress::at`], for some more.
+    /// Advances the position by `delta`.
     pub(super) fn add(&mut self, more: u64, of: u64) {
         self.done += more;
         self.at(self.done, of);
@@ -53,14 +53,14 @@ impl Progress {
         self.bar.suspend(|| base::tool::print(text));
     }
 
-    /// May be called often: a call close to the last one does nothing.
+    /// Sets the position. Cheap to call often: small advances are skipped.
     pub(super) fn at(&mut self, done: u64, of: u64) {
         if done < self.next {
             return;
         }
         self.next = done + self.step;
         if !self.is_shown && self.start.elapsed() >= SHOWN_AFTER {
-            // Draws nothing when standard error is no terminal.
+            // Draws nothing if stderr is not a terminal.
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
             self.is_shown = true;
         }

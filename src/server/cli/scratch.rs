@@ -12,18 +12,18 @@ use base::tool::failure::{Failure, failed};
 
 const PREFIX: &str = "orrery-decrypted-";
 
-/// Attempts at removing a directory. Threads of an interrupted restore may still add files.
+/// Removal is retried because threads of an interrupted restore may still be creating files.
 const REMOVALS: usize = 100;
 
-/// Only its owner can read it, and it is removed when it is dropped. One that a killed process has
-/// left is removed when the next is made beside it.
+/// A temporary directory that only its owner can read, removed on drop. If the process is killed,
+/// the directory is removed when the next one is created in the same parent.
 pub(crate) struct Scratch {
     path: PathBuf,
     lock: File,
 }
 
 impl Scratch {
-    /// In `parent`, or else in `$TMPDIR`.
+    /// Creates a directory in `parent`, or in `$TMPDIR` by default.
     pub(crate) fn new(parent: Option<&Path>) -> Result<Scratch, Failure> {
         let mut builder = tempfile::Builder::new();
         builder.prefix(PREFIX).permissions(Permissions::from_mode(0o700));
@@ -32,7 +32,7 @@ impl Scratch {
             .map_err(failed)?;
         let scratch = Scratch { lock: File::open(dir.path()).map_err(failed)?, path: dir.keep() };
         if scratch.lock.try_lock().is_ok() {
-            // What can't be removed is no reason to refuse a restore.
+            // A failed cleanup must not block a restore.
             let _ = scratch.remove_abandoned();
         }
         Ok(scratch)
@@ -42,7 +42,7 @@ impl Scratch {
         &self.path
     }
 
-    /// An empty store in it.
+    /// Opens an empty store in the directory.
     pub(crate) fn storage(&self) -> Result<Storage, Failure> {
         Storage::open(Place::Directory(&self.path)).map_err(failed)
     }
@@ -52,7 +52,7 @@ impl Scratch {
         for entry in fs::read_dir(self.path.with_file_name(""))?.flatten() {
             let is_ours = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())
                 && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == owner);
-            // An empty one may not be locked yet.
+            // An empty directory may be new and not yet locked.
             if is_ours
                 && fs::read_dir(entry.path())?.next().is_some()
                 && File::open(entry.path())?.try_lock().is_ok()

@@ -1,5 +1,4 @@
-//! Running one member: everything around the server itself, from the first check to the last
-//! signal.
+//! Process lifecycle of a member: startup checks, restarts, signal handling and shutdown.
 
 pub(crate) mod adopt;
 pub(crate) mod auto_rejoin;
@@ -50,10 +49,11 @@ use base::{
     tls::{self, CLIENT_PROTOCOLS, ClientTls, ServerTls},
 };
 
-/// The peers' listener names no protocols: it speaks ours, and HTTP for `/version` and `/members`.
+/// The peer listener offers no ALPN protocols. It serves the peer protocol, and HTTP for `/version`
+/// and `/members`.
 const PEER_PROTOCOLS: &[&[u8]] = &[];
 
-/// An error becomes the last line of the log, and exit status 1.
+/// Runs the server. An error is logged as the last line and gives exit status 1.
 pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
     let traces = traces(&config);
     let exporter = traces.as_ref().ok().and_then(Option::as_ref);
@@ -63,7 +63,7 @@ pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
     };
     outcome.unwrap_or_else(|error| {
         let mut fields = Map::new();
-        // The causes of an error are part of the message.
+        // `{:#}` includes the chain of causes.
         fields.insert("error".to_owned(), format!("{error:#}").into());
         if let Some(about) = about(&error) {
             fields.insert("about".to_owned(), about.into());
@@ -73,7 +73,7 @@ pub(crate) fn run(config: Config, warnings: &[Warning]) -> ExitCode {
     })
 }
 
-/// The setting that is wrong, where etcd's message does not name it.
+/// Returns the offending setting, for errors whose etcd message does not name it.
 fn about(error: &anyhow::Error) -> Option<String> {
     let of_tls = || error.downcast_ref::<tls::Error>()?.about();
     let of_tokens = || error.downcast_ref::<JwtError>()?.about();
@@ -93,7 +93,7 @@ fn start(
             warn!(about = warning.about(), "{warning}");
         }
     }
-    // Everything that can be refused is refused before anything is written.
+    // Validate everything before writing anything.
     let dir = &config.data_dir;
     let is_of_etcd = config.settings.adopt_etcd_data && etcd_format::find(dir).is_some();
     if !DataDir::holds_member(dir) && !is_of_etcd && !adopt::is_adopted(dir) && !config.care.joins()
@@ -107,10 +107,10 @@ fn start(
     auto_rejoin::options(&config)?;
     check_ports(&config)?;
     adopt::set_aside(&config)?;
-    // Reads FAILPOINTS; does nothing except in a build for tests.
+    // Reads FAILPOINTS; a no-op except in test builds.
     let _failures = fail::FailScenario::setup();
     for (name, what) in fail::list() {
-        warn!(name, what, "broken on purpose, by FAILPOINTS");
+        warn!(name, what, "failpoint enabled by FAILPOINTS");
     }
     loop {
         auto_rejoin::mend(&config, Look::Glance)?;
@@ -122,22 +122,24 @@ fn start(
         }
         match then? {
             Then::Damaged if config.care.joins() => {
-                auto_rejoin::set_aside(&config, "the member has found its data unfit")?
+                auto_rejoin::set_aside(&config, "the member reported its data as unusable")?
             }
             Then::Damaged | Then::EndAtOnce => return Ok(ExitCode::FAILURE),
             Then::End(code) => {
-                // No thread is left: whatever was being written when the stop began has its span.
+                // All threads have exited, so writes that were in flight at shutdown have emitted
+                // their spans.
                 if let Some(traces) = traces {
                     traces.stop();
                 }
                 return Ok(code);
             }
-            Then::StartAgain => info!("starting again as a cluster of its own"),
+            Then::StartAgain => info!("restarting as a single-member cluster"),
         }
     }
 }
 
-/// Runs a member from opening its directory to its last thread: the next one finds all of it free.
+/// Runs a member once, from opening its data directory to joining its last thread, so that all
+/// resources are free for a restart.
 fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::Result<Then> {
     let token = Token { value: &config.founding.token, is_set: config.token_is_set };
     let mut data_dir = DataDir::open(&config.data_dir, token)?;
@@ -173,7 +175,7 @@ fn live(config: &Config, credentials: Credentials, is_traced: bool) -> anyhow::R
     then
 }
 
-/// Where traces go, if they are to be sent.
+/// Creates the trace exporter, if tracing is enabled.
 fn traces(config: &Config) -> anyhow::Result<Option<Exporter>> {
     let Some(tracing) = &config.tracing else { return Ok(None) };
     let to = Destination {
@@ -183,29 +185,29 @@ fn traces(config: &Config) -> anyhow::Result<Option<Exporter>> {
         member: config.name.clone(),
     };
     let exporter = Exporter::new(to).with_context(|| {
-        format!("--distributed-tracing-address={}: not a collector's", tracing.address)
+        format!("--distributed-tracing-address={}: invalid collector address", tracing.address)
     })?;
     Ok(Some(exporter))
 }
 
-/// Locks all pages, future ones included.
+/// Locks all current and future pages in memory.
 fn lock_memory() -> nix::Result<()> {
     use nix::sys::mman::{MlockAllFlags, mlockall};
     mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE)
 }
 
-/// Warns of flags that must not be forgotten in a unit file.
+/// Warns about unsafe flags that must not be left in a unit file.
 fn warn_of_danger(config: &Config) {
     if config.settings.unsafe_no_fsync {
         warn!(
-            "UNSAFE: --unsafe-no-fsync is set: writes are acknowledged before they are on disk, \
-             and a machine that crashes or loses power loses them; this is for tests alone"
+            "UNSAFE: --unsafe-no-fsync is set: writes are acknowledged before they are on disk \
+             and can be lost in a crash or power failure; use it only for tests"
         );
     }
     if config.settings.force_new_cluster {
         warn!(
-            "UNSAFE: --force-new-cluster is set: all other members are removed from the cluster, \
-             at this start and at each one with this flag; take it away once the member is up"
+            "UNSAFE: --force-new-cluster is set: all other members are removed from the cluster \
+             at every start with this flag; remove the flag once the member is up"
         );
     }
 }
@@ -216,7 +218,7 @@ async fn serve(
     secrets: (Tls, Credentials, admin::Options),
     threads: Threads,
 ) -> anyhow::Result<Then> {
-    let mut signals = listen_to_signals().context("cannot listen to signals")?;
+    let mut signals = listen_to_signals().context("failed to install signal handlers")?;
     tell_start(&config, &data_dir);
     let serving = tokio::select! {
         serving = member::start(config, data_dir, secrets, threads) => serving?,
@@ -239,7 +241,7 @@ async fn serve(
     Ok(then)
 }
 
-/// Names the settings as etcd does: people look for them in the first lines.
+/// Logs the configuration with etcd's field names, which operators expect at the top of the log.
 fn tell_start(config: &Config, data_dir: &DataDir) {
     let urls = |urls: &[Url]| urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
     let listen = |urls: &[ListenUrl]| {
@@ -276,7 +278,7 @@ fn tell_start(config: &Config, data_dir: &DataDir) {
     );
 }
 
-/// Tells when the member serves, and returns when it has stopped by itself.
+/// Reports readiness, then waits until the member stops on its own.
 async fn watch(serving: &Serving) -> Then {
     let ready = async {
         serving.ready().await;
@@ -285,7 +287,7 @@ async fn watch(serving: &Serving) -> Then {
         std::future::pending::<Infallible>().await
     };
     let ended = tokio::select! {
-        // A member that has no place in its cluster must not be called ready first.
+        // A member that was removed from its cluster must not be reported ready.
         biased;
         ended = serving.ended() => ended,
         never = ready => match never {},
@@ -293,7 +295,8 @@ async fn watch(serving: &Serving) -> Then {
     next(ended, serving)
 }
 
-/// Files that flags name are read before anything is written, so that a wrong name leaves no trace.
+/// Loads the TLS files before anything is written, so that a wrong path leaves no data directory
+/// behind.
 fn check_files(config: &Config) -> Result<(), tls::Error> {
     for listeners in [&config.clients, &config.peers] {
         if let tls::Source::Files(files) = &listeners.tls {
@@ -306,7 +309,7 @@ fn check_files(config: &Config) -> Result<(), tls::Error> {
     Ok(())
 }
 
-/// A port that is taken must leave no trace either. The sockets are bound again when the member
+/// Checks that the ports are free before anything is written. They are bound again when the member
 /// starts.
 fn check_ports(config: &Config) -> anyhow::Result<()> {
     for (flag, urls) in [
@@ -316,7 +319,7 @@ fn check_ports(config: &Config) -> anyhow::Result<()> {
         ("--listen-metrics-urls", &config.metrics_listen),
     ] {
         for listen in urls {
-            // A port that may be shared may be taken.
+            // With SO_REUSEPORT, a port may legitimately be in use.
             if let Address::Tcp(address) = listen.address
                 && !config.settings.socket_reuse_port
             {
@@ -354,7 +357,8 @@ fn tls(config: &Config, data_dir: &DataDir) -> Result<Tls, tls::Error> {
     Ok(Tls { clients, peers })
 }
 
-/// What an automatic certificate is valid for: where the member listens, and what it tells others.
+/// Returns the SANs for an auto-generated certificate: the listen addresses, the advertised hosts
+/// and localhost.
 fn hosts(listeners: &Listeners) -> Vec<String> {
     let listened = listeners.listen.iter().filter_map(|listen| match &listen.address {
         Address::Tcp(address) => Some(address.ip()),
@@ -372,9 +376,10 @@ fn hosts(listeners: &Listeners) -> Vec<String> {
     hosts
 }
 
-/// One message per SIGTERM or SIGINT from now on.
+/// Returns a channel that receives every SIGTERM and SIGINT.
 fn listen_to_signals() -> std::io::Result<mpsc::Receiver<&'static str>> {
-    // The first signal stops the member, the second ends the process; more do not matter.
+    // The first signal stops the member and the second exits the process, so a capacity of 2 is
+    // enough.
     let (sender, receiver) = mpsc::channel(2);
     for (kind, name) in [(SignalKind::terminate(), "SIGTERM"), (SignalKind::interrupt(), "SIGINT")]
     {
@@ -391,22 +396,22 @@ async fn forward(mut signal: Signal, name: &'static str, to: mpsc::Sender<&'stat
     }
 }
 
-/// How long a member that can't go on may take to end its connections in order.
+/// Time allowed for closing connections gracefully after the member has stopped on its own.
 const LAST_ANSWERS: Duration = Duration::from_secs(1);
 
-/// Notifies systemd, if it has started this process and wants to know.
+/// Notifies systemd, if the process runs as a `Type=notify` service.
 fn notify(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         warn!(%error, "failed to notify systemd");
     }
 }
 
-/// How close together two signals count as one: `timeout` and terminals signal both a process and
-/// its group.
+/// Signals within this window count as one, because `timeout` and terminals signal both a process
+/// and its group.
 const SAME_SIGNAL: Duration = Duration::from_secs(1);
 
-/// Waits for a signal, then for the stop. A second signal, later than the first one, ends the
-/// process at once.
+/// Waits for a signal, then shuts down gracefully. A second signal after [`SIGNAL_DEBOUNCE`] exits
+/// immediately.
 async fn until_stopped<S: Future<Output = ()>>(
     mut signals: mpsc::Receiver<&'static str>,
     ended: impl Future<Output = Then>,
@@ -430,7 +435,7 @@ async fn until_stopped<S: Future<Output = ()>>(
     tokio::select! {
         () = stop() => Then::End(ExitCode::SUCCESS),
         signal = second => {
-            warn!(signal, "received a second signal; ending at once");
+            warn!(signal, "received a second signal; exiting immediately");
             Then::EndAtOnce
         }
     }
@@ -445,7 +450,7 @@ mod tests {
     const SUCCESS: Then = Then::End(ExitCode::SUCCESS);
     const FAILURE: Then = Then::End(ExitCode::FAILURE);
 
-    /// How a member that stops or fails as told ends, after this many signals, two seconds apart.
+    /// Sends `signals` signals, 2 s apart, to a fake member and returns the exit action.
     async fn ended(signals: usize, stops: bool, fails: bool) -> Then {
         let (sender, receiver) = mpsc::channel(2);
         tokio::spawn(async move {

@@ -1,5 +1,5 @@
-//! A connection that logs in again when its token is refused. A restore, or a question to the
-//! operator, can take longer than a token lasts.
+//! A gRPC channel that re-authenticates when its token is rejected. A restore or a confirmation
+//! prompt can outlast a token.
 
 use std::{
     sync::Arc,
@@ -22,7 +22,8 @@ use base::{
     },
 };
 
-/// Not for streams of requests: each request is buffered, so that it can be sent again.
+/// Buffers each request so that it can be retried, and therefore does not support streaming
+/// requests.
 #[derive(Clone)]
 pub(crate) struct Session {
     channel: Channel,
@@ -31,10 +32,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Logs in with a name and a password, if they are given and authentication is enabled.
+    /// Opens a session, authenticating if credentials are given and authentication is enabled.
     ///
     /// # Errors
-    /// The login is refused, or not answered.
+    /// Fails if the credentials are rejected or the member does not respond.
     pub(crate) async fn open(
         channel: Channel,
         login: Option<(&str, &str)>,
@@ -68,7 +69,7 @@ impl Session {
         let body = axum::body::to_bytes(axum::body::Body::new(body), usize::MAX).await?;
         let request = Request::from_parts(head, body);
         let response = self.send(request.clone()).await?;
-        // A request that was refused for its token has had no effect.
+        // Safe to retry: a request rejected for its token had no effect.
         let is_stale = Status::from_header_map(response.headers())
             .is_some_and(|status| LOGGED_OUT.iter().any(|it| status.message().ends_with(it)));
         if !is_stale || self.login.is_none() {

@@ -1,5 +1,5 @@
-//! `orrery snapshot save | status | restore`, and the same by the name of `etcdutl snapshot`: their
-//! flags, words, formats and exit statuses are those of etcdctl and etcdutl.
+//! `orrery snapshot save | status | restore`, and `etcdutl snapshot`. Flags, messages, output
+//! formats and exit statuses match etcdctl and etcdutl.
 
 mod diagnose;
 mod restore;
@@ -24,7 +24,7 @@ use base::{
     },
 };
 
-/// Save a snapshot of a member, inspect it, and restore a member from it.
+/// Save, inspect and restore snapshots in etcd's file format.
 #[derive(Debug, Parser)]
 #[command(name = "orrery snapshot", disable_help_subcommand = true)]
 struct Arguments {
@@ -35,7 +35,7 @@ struct Arguments {
     command: Command,
 }
 
-/// How results are printed.
+/// Output format flag.
 #[derive(Debug, Args)]
 pub(super) struct Output {
     /// Output format (fields, json, protobuf, simple, table).
@@ -54,16 +54,17 @@ enum Command {
 /// Commands that need no running member.
 #[derive(Debug, Subcommand)]
 pub(super) enum Offline {
-    /// Print a snapshot's hash, revision, number of keys, size and version.
+    /// Print a snapshot's hash, revision, key count, size and storage version.
     Status {
+        /// Snapshot file to inspect.
         #[arg(value_name = "FILE")]
         files: Vec<String>,
     },
-    /// Create a member's data directory from a snapshot or from etcd's data directory.
+    /// Create a member's data directory from a snapshot file or an etcd data directory.
     Restore(restore::Arguments),
 }
 
-/// `arguments` begin with the word `snapshot`.
+/// Runs the command. `arguments` must start with `snapshot`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(parse(arguments).and_then(|parsed| match parsed {
         Parsed::Print(text) => Ok(text),
@@ -75,7 +76,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 }
 
 impl Offline {
-    /// Returns the text to print.
+    /// Runs the command and returns its output.
     pub(super) fn run(self, output: &Output) -> Result<String, Failure> {
         match self {
             Offline::Status { files } => status(&files, output),
@@ -106,7 +107,7 @@ fn status(files: &[String], output: &Output) -> Result<String, Failure> {
     format.status(&status)
 }
 
-/// `etcdutl hashkv`: HashKV of the rows in a file.
+/// `etcdutl hashkv`: computes HashKV of a snapshot file.
 pub(super) fn hash_kv(file: &str, revision: i64, output: &Output) -> Result<String, Failure> {
     let format = show::Format::parse(&output.write_out)?;
     if let Err(error) = std::fs::metadata(file) {

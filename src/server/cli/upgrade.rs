@@ -1,4 +1,4 @@
-//! `orrery upgrade check`, run with the program that members are to be upgraded to.
+//! `orrery upgrade check`: preflight checks for a rolling upgrade, run with the new binary.
 
 use clap::Args;
 use serde_json::json;
@@ -34,10 +34,10 @@ pub(crate) struct Arguments {
     connection: Connection,
 }
 
-/// What a cluster has said of itself.
+/// The status reported by a cluster.
 struct Found {
     shown: RegionsShowResponse,
-    /// Members of 0.1.0 say nothing, and pass nothing on.
+    /// Members running 0.1.0 neither report their status nor relay that of others.
     told: Vec<MemberCare>,
     alarms: Vec<String>,
 }
@@ -48,7 +48,7 @@ impl Arguments {
         let shown = RegionsClient::new(cluster.wire.clone()).show(RegionsShowRequest {}).await;
         let shown = shown.map_err(|status| match status.code() {
             Code::Unimplemented => {
-                failed("this is no Orrery; `orrery cluster connect` moves an etcd here")
+                failed("not an Orrery cluster; use `orrery cluster connect` to migrate from etcd")
             }
             _ => of_status(status),
         })?;
@@ -72,7 +72,7 @@ impl Found {
     fn hindrances(&self) -> Vec<String> {
         let mut found = self.alarms.clone();
         if !self.shown.leader_answered {
-            found.push("no leader answers".to_owned());
+            found.push("no leader is responding".to_owned());
         }
         for member in self.shown.members.iter().filter(|_| self.shown.leader_answered) {
             let name = member.shown_name();
@@ -88,17 +88,17 @@ impl Found {
                 || storage::Format::of((*store_format).into()).is_none()
             {
                 found.push(format!(
-                    "this program cannot open the data of {name}: it is of a newer release"
+                    "this binary cannot open the data of {name}: written by a newer release"
                 ));
             }
             let unknown = flags.iter().filter(|flag| !config::is_flag(flag));
             found.extend(
                 unknown
-                    .map(|flag| format!("{name} has --{flag}, which this program does not know")),
+                    .map(|flag| format!("{name} has --{flag}, which this binary does not support")),
             );
-            found.extend((!damage.is_empty()).then(|| format!("{name} is damaged: {damage}")));
+            found.extend((!damage.is_empty()).then(|| format!("{name} is corrupt: {damage}")));
             found.extend(
-                backup.iter().flat_map(|it| it.troubles()).map(|why| format!("the backup: {why}")),
+                backup.iter().flat_map(|it| it.troubles()).map(|why| format!("backup: {why}")),
             );
         }
         found
@@ -109,7 +109,7 @@ impl Found {
         for member in &self.shown.members {
             let name = member.shown_name();
             let Some(told) = self.told(member) else {
-                found.push(format!("{name} does not tell its flags; all of 0.1.0 are accepted"));
+                found.push(format!("{name} does not report its flags; all 0.1.0 flags are valid"));
                 continue;
             };
             found.extend(
@@ -123,12 +123,13 @@ impl Found {
             found.push("with fewer than three voters, writes stop while one restarts".to_owned());
         }
         if self.told.iter().all(|told| told.backup.is_none()) {
-            found.push("no backup is made; save a snapshot first".to_owned());
+            found.push("no backup is running; save a snapshot first".to_owned());
         }
         found
     }
 
-    /// Those whom the quorum misses least come first, and the leader last.
+    /// Returns the restart order: learners, witnesses, other followers, then the leader. Members
+    /// that matter least to the quorum go first.
     fn order(&self) -> Vec<&RegionMember> {
         let mut members: Vec<_> = self.shown.members.iter().collect();
         members.sort_by_key(|it| {
@@ -148,28 +149,29 @@ impl Found {
             .members
             .iter()
             .map(|it| self.told(it).map_or(Format::FIRST, |it| Format::from_wire(it.format)));
-        let mut text = "The way back: the same, with the old program.\n".to_owned();
+        let mut text = "To roll back, do the same with the old binary.\n".to_owned();
         if !converted.is_empty() {
             text += &format!(
-                "  Unless --store-format=1 is given, the stores of {} are converted to format {store}. To go back,\n  \
-                 start this program once with --store-format=1 first.\n",
+                "  Unless --store-format=1 is set, the stores of {} are converted to format \
+                 {store}. To roll back,\n  first start this binary once with --store-format=1.\n",
                 converted.join(", ")
             );
         }
         if let Some(known) = known.min().filter(|known| *known < Format::NEWEST) {
             text += &format!(
-                "  It ends when something needs a format of commands beyond {known}: `orrery cluster connect`,\n  \
-                 or `orrery throughput set`. Backups, --join and the page need none.\n"
+                "  Rollback is impossible once a command format above {known} is needed: by \
+                 `orrery cluster connect`\n  or `orrery throughput set`. Backups, --join and the \
+                 web UI do not need one.\n"
             );
             if known == Format::BUDGETS {
                 text +=
-                    "  With storage limits set, it ends as soon as all members run this program.\n";
+                    "  With storage limits set, that happens once all members run this binary.\n";
             }
         }
         text
     }
 
-    /// Members are in the order in which to restart them.
+    /// Returns the report as JSON, with the members in restart order.
     fn json(&self, hindrances: &[String]) -> serde_json::Value {
         let member = |member: &RegionMember| {
             let told = self.told(member);
@@ -195,7 +197,7 @@ impl Found {
     fn report(&self, hindrances: &[String]) -> String {
         let row = |member: &RegionMember| {
             let told = |show: fn(&MemberCare) -> String| {
-                self.told(member).map_or("not told".to_owned(), show)
+                self.told(member).map_or("unknown".to_owned(), show)
             };
             [
                 member.shown_name(),
@@ -214,8 +216,9 @@ impl Found {
         };
         let order: Vec<_> = self.order().into_iter().map(RegionMember::shown_name).collect();
         format!(
-            "{}\nThis program: release {}, commands up to format {}, store format {}.\n{}{}\
-             Restart with it, one at a time: {}. Run this check again after each.\n{}",
+            "{}\nThis binary: release {}, commands up to format {}, store format \
+             {}.\n{}{}Restart the members with it, one at a time: {}. Run this check again after \
+             each.\n{}",
             table(
                 ["MEMBER", "ROLE", "RELEASE", "COMMANDS", "STORE"].map(Column::left),
                 self.order().into_iter().map(row)
@@ -223,8 +226,8 @@ impl Found {
             env!("CARGO_PKG_VERSION"),
             Format::NEWEST,
             storage::Format::NEWEST as u32,
-            list("In the way", hindrances),
-            list("Worth knowing", &self.advice()),
+            list("Blockers", hindrances),
+            list("Notes", &self.advice()),
             order.join(", "),
             self.way_back()
         )
@@ -266,7 +269,7 @@ mod tests {
             "a: --enable-v2 is no longer",
             "one at a time: b, c, a.",
             "the stores of b, c are converted",
-            "commands beyond 2",
+            "command format above 2",
         ] {
             assert!(report.contains(words), "{words}\n{report}");
         }

@@ -11,7 +11,7 @@ use base::{
     types,
 };
 
-/// Show the version of this program, and that of the etcd API that it serves.
+/// Show the Orrery version and the etcd API version that it implements.
 #[derive(Debug, Parser)]
 #[command(name = "orrery version")]
 struct Arguments {
@@ -19,7 +19,7 @@ struct Arguments {
     output: Output,
 }
 
-/// `arguments` begin with the word `version`.
+/// Runs the command. `arguments` must start with `version`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     failure::end(parse(arguments).map(|parsed| match parsed {
         Parsed::Print(text) => text,
@@ -28,7 +28,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     }))
 }
 
-/// The versions, and the newest formats that this program knows.
+/// Returns the versions and the newest formats that this binary supports.
 pub(super) fn json() -> serde_json::Value {
     json!({
         "version": env!("CARGO_PKG_VERSION"),

@@ -1,4 +1,4 @@
-//! Settings of backups and of joining, and what an upgrade check is told about flags.
+//! Backup and join settings, and flag advice for `orrery upgrade check`.
 
 use std::path::{Path, PathBuf};
 
@@ -44,7 +44,7 @@ pub(super) fn check(raw: &RawConfig) -> Result<Care, Error> {
     if !join.is_empty() && raw.settings().force_new_cluster {
         return Err(Error::JoinForced);
     }
-    // Never one that is found in the path.
+    // Prefix `./` so that the executable is never looked up in PATH.
     let rebuild_source_with = file("rebuild-source-with").map(|it| Path::new(".").join(it));
     Ok(Care {
         backup,
@@ -55,12 +55,12 @@ pub(super) fn check(raw: &RawConfig) -> Result<Care, Error> {
     })
 }
 
-/// Whether this program starts with a flag.
+/// Returns whether this binary accepts the flag.
 pub fn is_flag(name: &str) -> bool {
     flags::find(name).is_some()
 }
 
-/// What to do about a flag that is accepted, but not as it once was.
+/// Returns advice for a flag that is accepted but renamed, removed from etcd, or without effect.
 pub fn advice(name: &str) -> Option<String> {
     Some(match removed::find(name).map(|removed| removed.becomes) {
         Some(Becomes::Nothing) => format!("--{name} is no longer in etcd, and is ignored"),

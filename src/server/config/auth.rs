@@ -6,7 +6,7 @@ use super::{Error, Warning, raw::RawConfig};
 use crate::node::auth;
 use base::duration;
 
-/// How users authenticate.
+/// Authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
     pub token: AuthToken,
@@ -14,10 +14,10 @@ pub struct Auth {
     pub bcrypt_cost: u32,
 }
 
-/// The kind of token that users get.
+/// The type of auth token to issue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
-    /// No tokens.
+    /// No tokens are issued.
     None,
     Simple {
         ttl: Duration,
@@ -53,9 +53,9 @@ fn token(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<AuthToken, Erro
         let (name, value) = part
             .split_once('=')
             .filter(|(_, value)| !value.contains('='))
-            .ok_or_else(|| invalid("each option is a name and a value"))?;
+            .ok_or_else(|| invalid("expected options as NAME=VALUE"))?;
         if options.insert(name, value).is_some() {
-            return Err(invalid("an option is given twice"));
+            return Err(invalid("duplicate option"));
         }
     }
     match kind {

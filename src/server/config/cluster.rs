@@ -1,4 +1,4 @@
-//! The cluster that a member without data founds or joins.
+//! The initial cluster configuration, used by a member without data to bootstrap or join.
 
 use std::collections::HashSet;
 
@@ -8,13 +8,13 @@ use base::network::{PeerUrl, same_places};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// The cluster begins with these members.
+    /// Bootstrap a new cluster with these members.
     New,
-    /// The cluster is running and has this member in its list already.
+    /// Join a running cluster to which this member has already been added.
     Existing,
 }
 
-/// `--initial-cluster` and the flags around it. Matters only until the member has data.
+/// The `--initial-cluster*` flags. Only relevant until the member has data.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Founding {
     pub state: ClusterState,
@@ -24,7 +24,7 @@ pub struct Founding {
 }
 
 impl Founding {
-    /// Reads `name=url,name=url,...`.
+    /// Parses `name=url,name=url,...`.
     pub(crate) fn parse(text: &str, state: ClusterState, token: String) -> Result<Founding, Error> {
         let mut members: Vec<(String, Vec<Url>)> = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -42,11 +42,11 @@ impl Founding {
         Ok(Founding { state, token, members })
     }
 
-    /// Whether a member with this name and these URLs can start without data, as etcd checks it.
-    /// Not for a member that has data: it knows its cluster.
+    /// Runs etcd's bootstrap checks for a member with this name and these peer URLs. Not applicable
+    /// to a member that has data.
     ///
     /// # Errors
-    /// Says which flag lacks what.
+    /// Fails if the name or a URL is missing from one of the flags, or if a URL is duplicated.
     pub fn check(&self, name: &str, advertise: &[Url]) -> Result<(), Error> {
         let Some((_, own)) = self.members.iter().find(|(known, _)| known == name) else {
             return Err(Error::NameNotInCluster {
@@ -63,7 +63,7 @@ impl Founding {
                 return Err(Error::NotInCluster { missing, set: self.to_string() });
             }
         }
-        // Compares the texts: resolving the host names of all members may take long.
+        // Compare without DNS, because resolving every member's host name can be slow.
         let urls = self.members.iter().flat_map(|(_, urls)| urls);
         let mut places = urls.filter_map(|url| url.as_str().parse::<PeerUrl>().ok());
         let mut known = HashSet::new();
@@ -73,10 +73,11 @@ impl Founding {
         Ok(())
     }
 
-    /// Whether a member in this role can start without data here.
+    /// Checks that a member with `role` can start without data.
     ///
     /// # Errors
-    /// Founders vote, and one of them must hold keys.
+    /// Fails for a read member of a new cluster, or for a lone witness: initial members vote, and
+    /// at least one must store keys.
     pub fn check_role(&self, role: Role, discovery: &Discovery) -> Result<(), Error> {
         let is_alone = self.members.len() == 1 && *discovery == Discovery::None;
         match (role, self.state) {
@@ -97,7 +98,7 @@ impl std::fmt::Display for Founding {
     }
 }
 
-/// The `urls` that `among` lacks, as `name=url,...`.
+/// Returns the `urls` that are not in `list`, as `name=url,...`.
 fn missing(name: &str, urls: &[Url], among: &[Url]) -> Option<String> {
     let lacking: Vec<String> = urls
         .iter()
@@ -111,7 +112,7 @@ fn same(one: &Url, other: &Url) -> bool {
     same_places(&[one.as_str()], &[other.as_str()])
 }
 
-/// In the words of etcd, which compares sorted lists.
+/// Describes the mismatch as etcd does, by comparing sorted lists.
 fn difference(one: &[Url], other: &[Url]) -> String {
     let quoted = |urls: &[Url]| {
         let urls: Vec<String> = urls.iter().map(|url| format!("{:?}", url.as_str())).collect();

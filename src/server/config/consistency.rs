@@ -1,5 +1,4 @@
-//! The consistency of reads that do not ask for any: the member's default, and those by listener
-//! and by identity.
+//! Default read consistency: per member, per listener and per client identity.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +15,7 @@ const IDENTITIES: &str = "identity-consistency";
 const STALENESS_MS: &str = "max-staleness-ms";
 const STALENESS_REVISIONS: &str = "max-staleness-revisions";
 
-/// Defaults of reads.
+/// Consistency levels for reads that do not specify one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Defaults {
     pub member: Consistency,
@@ -25,13 +24,13 @@ pub struct Defaults {
 }
 
 impl Defaults {
-    /// `None` where the member's default applies.
+    /// Returns the listener's default, or `None` if the member's default applies.
     pub fn of_listener(&self, url: &Url) -> Option<Consistency> {
         self.listeners.iter().find(|(named, _)| named == url).map(|(_, default)| *default)
     }
 }
 
-/// `listeners`: all that serve clients' requests.
+/// Parses the consistency flags. `listeners` are all listeners that serve client requests.
 pub(crate) fn defaults(
     raw: &RawConfig,
     listeners: [&Vec<ListenUrl>; 2],
@@ -54,13 +53,13 @@ pub(crate) fn defaults(
             return Err(wrong(LISTENERS)(why));
         }
         if defaults.of_listener(&url).is_some() {
-            return Err(wrong(LISTENERS)(format!("{url} is there twice")));
+            return Err(wrong(LISTENERS)(format!("{url} is listed twice")));
         }
         defaults.listeners.push((url, default));
     }
     for (name, default) in named(raw.text(IDENTITIES)).map_err(wrong(IDENTITIES))? {
         if defaults.identities.contains_key(&name) {
-            return Err(wrong(IDENTITIES)(format!("{name} is there twice")));
+            return Err(wrong(IDENTITIES)(format!("{name} is listed twice")));
         }
         defaults.identities.insert(name, default);
     }
@@ -68,7 +67,7 @@ pub(crate) fn defaults(
     Ok(defaults)
 }
 
-/// The defaults that are not strong, as the flags have them.
+/// Returns the defaults weaker than `strong`, in flag syntax.
 fn weakened(defaults: &Defaults) -> impl Iterator<Item = String> {
     let is_weak = |default: &Consistency| *default != Consistency::Strong;
     let member = Some(defaults.member).filter(is_weak);
@@ -80,7 +79,7 @@ fn weakened(defaults: &Defaults) -> impl Iterator<Item = String> {
     member.into_iter().chain(listeners).chain(identities)
 }
 
-/// Levels that must all have a name.
+/// Parses a list in which every level must have a name.
 fn named(text: &str) -> Result<Vec<(String, Consistency)>, String> {
     let levels = levels(text)?.into_iter().map(|(name, consistency)| match name {
         Some(name) => Ok((name, consistency)),
@@ -89,11 +88,11 @@ fn named(text: &str) -> Result<Vec<(String, Consistency)>, String> {
     levels.collect()
 }
 
-/// `LEVEL` or `NAME=LEVEL`, each followed by its bounds, all separated by commas.
+/// Parses a comma-separated list of `LEVEL` or `NAME=LEVEL`, each followed by its staleness bounds.
 fn levels(text: &str) -> Result<Vec<(Option<String>, Consistency)>, String> {
     let mut found: Vec<(Option<String>, Consistency)> = Vec::new();
     for word in text.split(',').map(str::trim).filter(|_| !text.is_empty()) {
-        // A name may contain `=`, a level may not.
+        // Split at the last `=`, because a name may contain one.
         let (name, level) = match word.rsplit_once('=') {
             Some((name @ (STALENESS_MS | STALENESS_REVISIONS), number)) => {
                 let last = found.last_mut().map(|(_, consistency)| consistency);
@@ -107,7 +106,7 @@ fn levels(text: &str) -> Result<Vec<(Option<String>, Consistency)>, String> {
         found.push((name, consistency(level)?));
     }
     match found.iter().find(|(_, it)| *it == Consistency::Bounded(Bound::default())) {
-        Some(_) => Err(format!("bounded needs {STALENESS_MS} or {STALENESS_REVISIONS} behind it")),
+        Some(_) => Err(format!("bounded must be followed by {STALENESS_MS} or {STALENESS_REVISIONS}")),
         None => Ok(found),
     }
 }
@@ -125,14 +124,14 @@ fn consistency(level: &str) -> Result<Consistency, String> {
 
 fn add_bound(last: Option<&mut Consistency>, name: &str, number: &str) -> Result<(), String> {
     let Some(Consistency::Bounded(bound)) = last else {
-        return Err(format!("{name} belongs behind bounded"));
+        return Err(format!("{name} must follow bounded"));
     };
     let number = count(number).map_err(|wrong| format!("{name}={number}: {wrong}"))?;
     let is_first = match name {
         STALENESS_MS => bound.time.replace(Duration::from_millis(number)).is_none(),
         _ => bound.revisions.replace(number).is_none(),
     };
-    if is_first { Ok(()) } else { Err(format!("{name} is there twice")) }
+    if is_first { Ok(()) } else { Err(format!("{name} is listed twice")) }
 }
 
 #[cfg(test)]
@@ -214,15 +213,15 @@ mod tests {
             (
                 MEMBER,
                 "bounded",
-                "bounded needs max-staleness-ms or max-staleness-revisions behind it",
+                "bounded must be followed by max-staleness-ms or max-staleness-revisions",
             ),
-            (MEMBER, "prefix,max-staleness-ms=5", "max-staleness-ms belongs behind bounded"),
-            (MEMBER, "max-staleness-ms=5", "max-staleness-ms belongs behind bounded"),
+            (MEMBER, "prefix,max-staleness-ms=5", "max-staleness-ms must follow bounded"),
+            (MEMBER, "max-staleness-ms=5", "max-staleness-ms must follow bounded"),
             (MEMBER, "bounded,max-staleness-ms=5s", "max-staleness-ms=5s: parse error"),
             (
                 MEMBER,
                 "bounded,max-staleness-ms=5,max-staleness-ms=6",
-                "max-staleness-ms is there twice",
+                "max-staleness-ms is listed twice",
             ),
             (LISTENERS, "prefix", "expected NAME=LEVEL, got prefix"),
             (LISTENERS, "=prefix", "expected NAME=LEVEL, got \"=prefix\""),
@@ -235,9 +234,9 @@ mod tests {
             (
                 LISTENERS,
                 "http://localhost:2379=prefix,http://localhost:2379=strong",
-                "http://localhost:2379 is there twice",
+                "http://localhost:2379 is listed twice",
             ),
-            (IDENTITIES, "a=prefix,a=strong", "a is there twice"),
+            (IDENTITIES, "a=prefix,a=strong", "a is listed twice"),
             (IDENTITIES, "a", "\"a\" is not a level: strong, bounded, session, prefix or eventual"),
         ] {
             let refused = read(&format!("--{flag}={value}")).unwrap_err().to_string();

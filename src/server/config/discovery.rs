@@ -1,5 +1,4 @@
-//! How a member without data and without `--initial-cluster` learns the founding members of its
-//! cluster.
+//! Discovery flags, used by a member that has neither data nor `--initial-cluster`.
 
 use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
 
@@ -8,11 +7,11 @@ use base::tls;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Discovery {
-    /// The flags name all founding members.
+    /// Static bootstrap: the flags list all initial members.
     None,
-    /// A DNS domain lists them.
+    /// DNS SRV discovery.
     Srv(Domain),
-    /// They meet in an etcd cluster.
+    /// v3 discovery through another etcd cluster.
     Registry(Box<Registry>),
 }
 
@@ -20,29 +19,29 @@ pub enum Discovery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Domain {
     pub name: String,
-    /// Follows the service in the records' names; may be empty.
+    /// Suffix of the SRV service name; may be empty.
     pub service_name: String,
 }
 
-/// An etcd cluster where the founding members of another one meet, under a token.
+/// The v3 discovery service: an etcd cluster in which the initial members register under a token.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Registry {
-    /// Never empty, sorted, each once.
+    /// Sorted, deduplicated and non-empty.
     pub endpoints: Vec<Endpoint>,
     pub token: String,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
-    /// For the endpoints that are reached with TLS.
+    /// Applies to the endpoints that use TLS.
     pub tls: tls::Dialling,
     pub user: Option<User>,
 }
 
-/// A server to connect to.
+/// An endpoint of the discovery service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
-    /// Without brackets if it is an IPv6 address.
+    /// IPv6 addresses have no brackets.
     pub host: String,
     pub port: u16,
     pub tls: bool,
@@ -62,7 +61,7 @@ impl fmt::Debug for User {
 }
 
 impl Discovery {
-    /// The checks and their order are etcd's.
+    /// Parses the discovery flags, with etcd's checks in etcd's order.
     pub(crate) fn parse(raw: &RawConfig) -> Result<Discovery, Error> {
         let (domain, token) = (raw.text("discovery-srv"), raw.text("discovery-token"));
         let endpoints: BTreeSet<String> = raw.words("discovery-endpoints").into_iter().collect();
@@ -84,7 +83,7 @@ impl Discovery {
         Ok(Discovery::Registry(Box::new(registry(raw, token, &endpoints)?)))
     }
 
-    /// Whether a member without data can start this way.
+    /// Checks that this discovery method is allowed with `state`.
     pub fn check(&self, state: ClusterState) -> Result<(), Error> {
         match (self, state) {
             (Discovery::Registry(_), ClusterState::Existing) => Err(Error::DiscoveryWhenJoining),
@@ -111,7 +110,7 @@ fn registry(raw: &RawConfig, token: &str, endpoints: &BTreeSet<String>) -> Resul
         }
     };
     let authority = file("discovery-cacert");
-    // As in etcd's client, the flags decide for an endpoint without a scheme.
+    // As in etcd's client, the flags determine whether an endpoint without a scheme uses TLS.
     let tls = secure || shown.is_some() || authority.is_some();
     let trust = match authority {
         _ if settings.discovery_insecure_skip_tls_verify => tls::Trust::Anybody,
@@ -144,7 +143,7 @@ const FLAGS: tls::DiallingFlags = tls::DiallingFlags {
     trusted_ca: "discovery-cacert",
 };
 
-/// `http://host:port`, `https://host:port` or `host:port`.
+/// Parses `http://host:port`, `https://host:port` or `host:port`.
 fn endpoint(text: &str, tls: bool) -> Result<Endpoint, Error> {
     let text = text.trim();
     let url = match text.contains("://") {
@@ -173,7 +172,7 @@ mod tests {
         let arguments = arguments.split_whitespace().map(Into::into);
         match raw::read(arguments, []).unwrap() {
             raw::Asked::Serve(raw) => Discovery::parse(&raw),
-            raw::Asked::Help | raw::Asked::Version => panic!("{arguments:?}", arguments = "asked"),
+            raw::Asked::Help | raw::Asked::Version => panic!("{arguments:?}", arguments = "no config"),
         }
     }
 
@@ -182,7 +181,7 @@ mod tests {
         assert_eq!(discovery(arguments).unwrap_err().to_string(), message, "{arguments}");
     }
 
-    /// Checks that the members meet at these endpoints, reached with TLS or without.
+    /// Asserts that the flags select v3 discovery with these (host, port, TLS) endpoints.
     #[track_caller]
     fn meets(arguments: &str, endpoints: &[(&str, u16, bool)]) -> Registry {
         let Ok(Discovery::Registry(registry)) = discovery(arguments) else { panic!("{arguments}") };

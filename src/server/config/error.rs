@@ -1,10 +1,10 @@
-//! What can be wrong with a configuration, in etcd's words where etcd refuses it too.
+//! Configuration errors. Where etcd rejects the same input, the message is etcd's verbatim.
 
 use super::url;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    // What Go's flag package refuses.
+    // Errors of Go's `flag` package.
     #[error("flag provided but not defined: -{0}")]
     UnknownFlag(String),
     #[error("bad flag syntax: {0}")]
@@ -34,7 +34,7 @@ pub enum Error {
     NotYaml(String),
     #[error("error converting YAML to JSON: {0}")]
     NotJson(String),
-    #[error("{section}: unknown key {key:?}; known are {known}")]
+    #[error("{section}: unknown key {key:?}; valid keys: {known}")]
     UnknownTlsKey { section: &'static str, key: String, known: String },
     #[error("error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {0}")]
     WrongType(String),
@@ -80,10 +80,10 @@ pub enum Error {
     #[error("--{flag} {value} is out of range: {why}")]
     OutOfRange { flag: &'static str, value: String, why: &'static str },
     #[error(
-        "--backup-to needs --backup-key-file; make a key with `openssl rand -hex 32`, and keep a copy elsewhere"
+        "--backup-to needs --backup-key-file; generate a key with `openssl rand -hex 32` and keep a copy elsewhere"
     )]
     NoBackupKey,
-    #[error("--join and --force-new-cluster exclude each other")]
+    #[error("--join and --force-new-cluster are mutually exclusive")]
     JoinForced,
     #[error("undefined auto-compaction-mode")]
     NoCompactionMode,
@@ -91,23 +91,23 @@ pub enum Error {
     UnknownCompactionMode(String),
     #[error("error parsing CompactionRetention: {0}")]
     BadRetention(String),
-    /// etcd takes a negative number to mean that none are allowed.
+    /// A negative `--max-learners`, which etcd reports as too many learners.
     #[error("membership: too many learner members in cluster")]
     NegativeLearners,
 
-    #[error("--zone={0} is set without --region: a zone is a part of a region")]
+    #[error("--zone={0} requires --region")]
     ZoneWithoutRegion(String),
     #[error(
-        "--role=read: founding members vote; add this member by `etcdctl member add --learner` and \
-         start it with --initial-cluster-state=existing"
+        "--role=read: initial members must vote; add this member with `etcdctl member add \
+         --learner` and start it with --initial-cluster-state=existing"
     )]
     ReaderFounds,
     #[error("--role=witness: a witness holds no keys, and --initial-cluster has no other member")]
     WitnessAlone,
-    #[error("--force-new-cluster with --role=witness: a witness holds no keys that could be saved")]
+    #[error("--force-new-cluster with --role=witness: a witness holds no keys to recover")]
     WitnessForced,
     #[error(
-        "--force-new-cluster with --role=read: the only member of a cluster must vote; leave --role out"
+        "--force-new-cluster with --role=read: the only member of a cluster must vote; omit --role"
     )]
     ReaderForced,
     #[error("unexpected clusterState {0:?}")]
@@ -203,7 +203,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether Go's flag package refuses it: etcd then ends with the usage and exit status 2.
+    /// Returns whether this is an error of Go's `flag` package, for which etcd prints the usage and
+    /// exits with status 2.
     pub fn is_usage(&self) -> bool {
         matches!(
             self,
@@ -215,7 +216,7 @@ impl Error {
         )
     }
 
-    /// The setting that the error is about, where etcd's message does not name it.
+    /// Returns the offending setting, if etcd's message does not name it.
     pub fn about(&self) -> Option<String> {
         if let Error::Shadowed(variable) = self {
             return Some(variable.clone());

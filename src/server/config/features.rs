@@ -1,20 +1,20 @@
-//! Feature gates: what `--feature-gates` switches.
+//! etcd's feature gates, set by `--feature-gates`.
 
 use std::fmt;
 
 use crate::settings::number;
 
-/// How mature a feature is.
+/// Maturity of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     Alpha,
     Beta,
 }
 
-/// Declares the gates once: their names, stages, defaults and the struct that holds them.
+/// Generates [`Features`] and [`Gate`] from a table of field, name, stage and default.
 macro_rules! gates {
     ($($(#[$doc:meta])* $field:ident $name:ident $stage:ident $default:literal,)*) => {
-        /// Which features are on, as set by `--feature-gates` and the flags that it replaced.
+        /// State of all feature gates, from `--feature-gates` and the flags that it replaced.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct Features {
             $($(#[$doc])* pub $field: bool,)*
@@ -26,7 +26,7 @@ macro_rules! gates {
             }
         }
 
-        /// The gates by name.
+        /// A feature gate. Variant names are etcd's gate names.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Gate {
             $($name,)*
@@ -65,28 +65,27 @@ macro_rules! gates {
 }
 
 gates! {
-    /// The leader compares the members' compaction hashes, every `compact-hash-check-time`.
+    /// The leader compares the members' compaction hashes every `--compact-hash-check-time`.
     compact_hash_check CompactHashCheck Alpha false,
-    /// A lease is renewed without waiting for the applied index.
+    /// Renews leases without waiting for the applied index.
     fast_lease_keep_alive FastLeaseKeepAlive Beta true,
-    /// Compare the data with the other members' before serving anything.
+    /// Compares the data with the other members' before serving.
     initial_corrupt_check InitialCorruptCheck Alpha false,
-    /// The leader replicates the remaining time of long leases, so that it does not start again
-    /// with a new leader.
+    /// Replicates the remaining TTL of long leases, so that a leader change does not reset it.
     lease_checkpoint LeaseCheckpoint Alpha false,
-    /// The remaining time of a lease is kept on disk. Needs `lease_checkpoint`.
+    /// Persists the remaining TTL of leases. Requires `lease_checkpoint`.
     lease_checkpoint_persist LeaseCheckpointPersist Alpha false,
-    /// Leases are still revoked when there are too many requests.
+    /// Lets lease revocations through under overload.
     priority_request PriorityRequest Alpha false,
-    /// Connect to peers from the first address of `initial-advertise-peer-urls`.
+    /// Dials peers from the first suitable IP in `--initial-advertise-peer-urls`.
     set_member_local_addr SetMemberLocalAddr Alpha false,
-    /// The health service says that nothing is served while defragmenting.
+    /// Reports NOT_SERVING from the gRPC health service during defragmentation.
     stop_grpc_service_on_defrag StopGRPCServiceOnDefrag Alpha false,
-    /// Concerns bbolt's buffers, which are not used here.
+    /// Tunes bbolt's buffers, which Orrery does not use.
     txn_mode_write_with_shared_buffer TxnModeWriteWithSharedBuffer Beta true,
 }
 
-/// In etcd's words.
+/// Parse errors, with etcd's messages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
     #[error("missing bool value for {0}")]
@@ -100,9 +99,9 @@ pub(crate) enum Error {
 }
 
 impl Gate {
-    /// Whether the gate changes anything. The remaining time of leases is always replicated and
-    /// kept on disk, a renewal does not wait for the applied index, no request is refused because
-    /// there are too many, defragmentation does not stop requests, and there is no bbolt.
+    /// Returns whether the gate affects Orrery. Most do not: remaining lease TTLs are always
+    /// replicated and persisted, renewals do not wait for the applied index, overload does not
+    /// reject requests, defragmentation does not block requests, and there is no bbolt.
     pub(crate) fn acts(self) -> bool {
         match self {
             Gate::CompactHashCheck | Gate::InitialCorruptCheck | Gate::SetMemberLocalAddr => true,
@@ -117,15 +116,15 @@ impl Gate {
 }
 
 impl Features {
-    /// The gates that differ from their defaults.
+    /// Returns the gates that differ from their defaults.
     pub(crate) fn changed(self) -> impl Iterator<Item = Gate> {
         let default = Features::default();
         let all = Gate::ALL.iter().copied();
         all.filter(move |gate| self.is_on(*gate) != default.is_on(*gate))
     }
 
-    /// Reads `Name=true,Name=false`. `AllAlpha` and `AllBeta` set the gates of their stage that are
-    /// not named, wherever they stand in the list.
+    /// Parses `Name=true,Name=false`. `AllAlpha` and `AllBeta` apply to the gates of their stage
+    /// that are not listed explicitly, regardless of order.
     pub(crate) fn parse(text: &str) -> Result<Features, Error> {
         let mut given = Vec::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -155,7 +154,7 @@ impl Features {
         Ok(features)
     }
 
-    /// One line for each gate, as etcd's help has them.
+    /// Returns one help line per gate, in etcd's format.
     pub(crate) fn help() -> Vec<String> {
         let line = |name: &str, stage: Stage, default: bool| {
             let stage = match stage {
@@ -176,7 +175,7 @@ impl Features {
     }
 }
 
-/// The gates that differ from their defaults, as the flag has them.
+/// Formats the non-default gates in flag syntax.
 impl fmt::Display for Features {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let gates: Vec<String> =

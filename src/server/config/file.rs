@@ -1,10 +1,11 @@
-//! `--config-file`: etcd's YAML file, which replaces all flags and variables.
+//! `--config-file`: etcd's YAML configuration, which replaces all flags and environment variables.
+//! The mapping is hand-written to reproduce etcd's rules and error messages.
 //!
-//! Its keys are the names of the flags, except for what etcd keeps in sections of its own. As in
-//! etcd, durations are whole nanoseconds, lists of URLs are texts with commas, and `null` leaves a
-//! setting at its default. Unlike etcd, it takes a number where a text is expected; and since TLS
-//! that is silently off lets anyone in, an unknown key in a section about transport security
-//! prevents the start. Elsewhere it is a warning.
+//! Keys are flag names, except for those that etcd nests in sections. As in etcd, durations are
+//! integer nanoseconds, URL lists are comma-separated strings, and `null` keeps the default. Unlike
+//! in etcd, a number is accepted for a string, and an unknown key in a transport security section
+//! is an error, because silently disabled TLS would let anyone in. Other unknown keys only cause a
+//! warning.
 
 use super::{
     Error, Warning,
@@ -14,14 +15,14 @@ use super::{
     yaml::{self, Map, Value},
 };
 
-/// A section with its keys, and the flag that each stands for.
+/// A section's name, and the mapping of its keys.
 type Section = (&'static str, &'static [(&'static str, Meaning)]);
 
 #[derive(Clone, Copy)]
 enum Meaning {
     Flag(&'static str),
     Section(&'static Section),
-    /// A boolean that etcd knows, and that has no effect in a member.
+    /// A boolean that etcd accepts but that has no effect.
     Ignored,
 }
 
@@ -39,9 +40,9 @@ const CLIENTS: Section = (
         ("auto-tls", F("auto-tls")),
         ("allowed-cn", F("client-cert-allowed-cn")),
         ("allowed-hostname", F("client-cert-allowed-hostname")),
-        // Only connections between members are checked for this.
+        // Only peer connections have this check.
         ("skip-client-san-verification", Ignored),
-        // Not in etcd's file.
+        // Orrery extension.
         ("crl-file", F("client-crl-file")),
     ],
 );
@@ -59,7 +60,7 @@ const PEERS: Section = (
         ("allowed-cn", F("peer-cert-allowed-cn")),
         ("allowed-hostname", F("peer-cert-allowed-hostname")),
         ("skip-client-san-verification", F("peer-skip-client-san-verification")),
-        // Not in etcd's file.
+        // Orrery extension.
         ("crl-file", F("peer-crl-file")),
     ],
 );
@@ -101,14 +102,14 @@ const DISCOVERY_AUTH: Section =
 
 const SECTIONS: [&Section; 4] = [&CLIENTS, &PEERS, &SOCKETS, &DISCOVERY];
 
-/// Flags that are not top-level keys in etcd's file, though they belong to no section.
+/// Flags that have no key in etcd's file, either at the top level or in a section.
 const NO_KEYS: [&str; 3] = ["raft-read-timeout", "raft-write-timeout", "discovery-fallback"];
 
-/// Reads the file at this path.
+/// Reads the config file at `path`.
 ///
 /// # Errors
-/// It cannot be read, is not YAML, or has a value of the wrong kind; in the words of etcd, which
-/// turns the YAML into JSON first.
+/// Fails if the file is unreadable, is not YAML, or has a value of the wrong type. The messages are
+/// those of etcd, which converts the YAML to JSON first.
 pub(crate) fn read(path: &str) -> Result<RawConfig, Error> {
     let bytes = base::small_file::read(path).map_err(|error| Error::ReadFile {
         did: doing(&error),
@@ -118,7 +119,7 @@ pub(crate) fn read(path: &str) -> Result<RawConfig, Error> {
     parse(path, &bytes)
 }
 
-/// What failed: a directory can be opened, but not read.
+/// Returns the operation that Go would report: opening a directory succeeds, but reading it fails.
 fn doing(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::IsADirectory => "read",
@@ -126,7 +127,7 @@ fn doing(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// What went wrong with a file, in Go's words.
+/// Returns Go's message for an I/O error.
 fn words(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
@@ -150,7 +151,8 @@ fn parse(path: &str, bytes: &[u8]) -> Result<RawConfig, Error> {
     Ok(raw)
 }
 
-/// Keys in alphabetical order, so that the first of several errors is the one that etcd reports.
+/// Returns the non-null entries in alphabetical order, so that the first error is the one etcd
+/// would report.
 fn set(settings: Map<'_>) -> impl Iterator<Item = (String, Value<'_>)> {
     settings.settings().into_iter().filter(|(_, value)| !matches!(value, Value::Null))
 }
@@ -161,7 +163,7 @@ fn read_top(raw: &mut RawConfig, settings: Map<'_>) -> Result<(), Error> {
         let known = flags::find(&key.to_ascii_lowercase());
         match (section, known) {
             (Some(section), _) => read_section(raw, section, owner(section.0), value)?,
-            // etcd no longer knows them, so they may have any value.
+            // etcd no longer knows these keys, so any value is accepted.
             (None, Some(flag)) if means_nothing(flag) => {
                 raw.warnings.push(Warning::Obsolete(flag.name));
             }
@@ -179,7 +181,7 @@ fn means_nothing(flag: &Flag) -> bool {
     removed::find(flag.name).is_some_and(|removed| removed.becomes == Becomes::Nothing)
 }
 
-/// Whether a flag's name is a top-level key.
+/// Returns whether the flag's name is a top-level key.
 fn is_at_top(flag: &Flag) -> bool {
     let in_section = SECTIONS.iter().any(|section| holds(section, flag.name));
     flag.effect != Effect::FileOnly && !in_section && !NO_KEYS.contains(&flag.name)
@@ -193,7 +195,7 @@ fn holds((_, keys): &Section, flag: &str) -> bool {
     })
 }
 
-/// The Go type that holds a key in etcd, which its messages name.
+/// Returns the Go struct that holds `key` in etcd, for error messages.
 fn owner(key: &str) -> &'static str {
     match key {
         "listen-peer-urls"
@@ -210,7 +212,7 @@ fn owner(key: &str) -> &'static str {
     }
 }
 
-/// etcd's name for the type of a section.
+/// Returns the Go type of a section in etcd.
 fn type_of(section: &str) -> &'static str {
     match section {
         "socket-options" => "transport.SocketOpts",
@@ -231,14 +233,15 @@ fn read_section(
     let Value::Map(settings) = value else {
         return Err(wrong_type(value, &format!("{owner}.{name}"), type_of(name)));
     };
-    // Within a section, etcd names the section's type, and the path to it without the first type.
+    // Inside a section, etcd's messages have the section's type followed by the field path without
+    // the root type.
     let inner = type_of(name).rsplit('.').next().unwrap_or_default();
     let way = owner.split_once('.').map_or(owner, |(_, way)| way);
     let owner = format!("{inner}.{way}.{name}");
     for (key, value) in set(settings) {
         match keys.iter().find(|(known, _)| known.eq_ignore_ascii_case(&key)) {
             Some((key, F(flag))) => {
-                let flag = flags::find(flag).expect("a test looks for each");
+                let flag = flags::find(flag).expect("section flags are checked by a test");
                 read_value(raw, flag, &format!("{owner}.{key}"), value)?;
             }
             Some((_, S(section))) => read_section(raw, section, &owner, value)?,
@@ -249,7 +252,7 @@ fn read_section(
             None if !is_about_tls(name) => {
                 raw.warnings.push(Warning::UnknownKey(format!("{name}.{key}")));
             }
-            // Old sample files have keys without a value.
+            // Old sample files have unknown keys with empty values.
             None if matches!(value, Value::Text("")) => {}
             None => {
                 let known: Vec<&str> = keys.iter().map(|(known, _)| *known).collect();
@@ -289,12 +292,12 @@ fn read_value(
         (Kind::Duration, Value::Number { json, .. }) if json.parse::<u64>().is_ok() => {
             format!("{json}ns")
         }
-        // etcd refuses these, but their meaning is clear.
+        // etcd rejects duration strings, but they are unambiguous.
         (Kind::Duration, Value::Text(text)) if base::duration::parse(text).is_some() => {
             text.to_owned()
         }
         (_, Value::Text(text)) if super::value::in_bytes(flag, text).is_some() => text.to_owned(),
-        // Text that counts something: Helm writes a million as `1e+06`.
+        // A string setting that holds a count. Helm renders 1000000 as `1e+06`.
         (Kind::Text, Value::Number { json, written })
             if flag.name == "auto-compaction-retention" && written.parse::<u64>().is_err() =>
         {
@@ -320,7 +323,7 @@ fn read_value(
     raw.set(flag, text, &Means::File)
 }
 
-/// A number is taken as it is written: `007` is not 7.
+/// Returns a scalar as a string. Numbers keep their spelling, so `007` does not become `7`.
 fn text(value: Value<'_>) -> Option<String> {
     match value {
         Value::Text(text) | Value::Number { written: text, .. } => Some(text.to_owned()),
@@ -328,10 +331,10 @@ fn text(value: Value<'_>) -> Option<String> {
     }
 }
 
-/// In etcd's words: what is there, where, and what was wanted.
+/// Builds etcd's type error from the actual type, the field path and the expected type.
 fn wrong_type(value: Value<'_>, path: &str, wanted: &str) -> Error {
     let there = match value {
-        // The number itself is shown only if it does not fit.
+        // Go includes the number only if it does not fit a numeric type.
         Value::Number { json, .. } if is_number(wanted) => format!("number {json}"),
         other => json_name(other).to_owned(),
     };
@@ -353,7 +356,7 @@ fn json_name(value: Value<'_>) -> &'static str {
     }
 }
 
-/// The type of a flag's value in etcd.
+/// Returns the Go type of a flag's value in etcd.
 fn go_type(flag: &Flag) -> &'static str {
     match (flag.kind, flag.name) {
         (Kind::Bool, _) => "bool",

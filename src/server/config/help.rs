@@ -1,4 +1,4 @@
-//! What `--help` and `--version` print.
+//! Output of `--help` and `--version`.
 
 use std::fmt::Write;
 
@@ -61,7 +61,7 @@ Usage:
     Show the flags of a member, too.
 ";
 
-/// In the order of the help, each with its heading.
+/// Help sections and their headings, in display order.
 const SECTIONS: [(Section, &str); 10] = [
     (Section::Member, "Member"),
     (Section::Clustering, "Clustering"),
@@ -71,7 +71,7 @@ const SECTIONS: [(Section, &str); 10] = [
     (Section::Logging, "Logging"),
     (Section::Tracing, "Distributed tracing"),
     (Section::Features, "Features"),
-    (Section::Care, "Backup and healing"),
+    (Section::Care, "Backup and recovery"),
     (Section::Unsafe, "Unsafe feature"),
 ];
 
@@ -96,8 +96,8 @@ pub(crate) fn help() -> String {
     help
 }
 
-/// Tools read the first line to learn which version of etcd this can replace; the other lines have
-/// etcd's form.
+/// Returns the version text in etcd's format. Tools parse the first line for the etcd version that
+/// Orrery is compatible with.
 pub(crate) fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,5 +1,4 @@
-//! What flags say about HTTP: which requests are allowed, and which pages there are besides etcd's
-//! usual ones.
+//! HTTP flags: listeners, access control and optional endpoints.
 
 use std::collections::BTreeSet;
 
@@ -10,15 +9,15 @@ use super::{
 };
 use crate::grpc::Extent;
 
-/// The flags about HTTP.
+/// HTTP configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Http {
-    /// Listeners that serve HTTP without gRPC; the clients' listeners then serve only gRPC.
+    /// HTTP-only listeners. If there are any, the client listeners serve only gRPC.
     pub listen: Vec<ListenUrl>,
     pub gateway: bool,
-    /// Origins that browsers may send requests from; `*` or an empty list allows all.
+    /// Allowed CORS origins; `*` or an empty list allows all.
     pub cors: BTreeSet<String>,
-    /// Hosts that requests without TLS may name; `*` or an empty list allows all.
+    /// Allowed `Host` headers of plaintext requests; `*` or an empty list allows all.
     pub host_whitelist: BTreeSet<String>,
     pub profiles: bool,
     pub metrics: Extent,
@@ -27,7 +26,7 @@ pub struct Http {
 pub(super) fn http(raw: &RawConfig, clients: &Listeners) -> Result<Http, Error> {
     let listen = extra_listeners(raw, "listen-client-http-urls", clients)?;
     let taken = |listen: &&ListenUrl| clients.listen.iter().any(|it| it.address == listen.address);
-    // Port 0 is never taken.
+    // Port 0 never conflicts.
     if let Some(listen) = listen.iter().find(taken).filter(|listen| !listen.any_port()) {
         return Err(Error::BothListeners(listen.url.to_string()));
     }
@@ -41,7 +40,7 @@ pub(super) fn http(raw: &RawConfig, clients: &Listeners) -> Result<Http, Error> 
         cors: urls(raw, "cors", origin, String::clone)?.into_iter().collect(),
         host_whitelist: names(raw.text("host-whitelist")),
         profiles: raw.settings().enable_pprof,
-        // As in etcd, any other word means basic.
+        // As in etcd, any other value means basic.
         metrics: match raw.text("metrics") {
             "extensive" => Extent::Extensive,
             _ => Extent::Basic,

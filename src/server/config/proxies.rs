@@ -1,12 +1,14 @@
-//! The proxies that the environment names, in the variables that Go programs use.
+//! Reads `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Hand-written to follow Go's rules, and
+//! therefore etcd's.
 
 use std::ffi::OsString;
 
 use base::network::Proxies;
 
-/// As in Go, and so in etcd: the name in capitals comes first, and an empty value is not set. The
-/// variables belong to no flag, so they also count with a configuration file. `REQUEST_METHOD`,
-/// which makes a Go program distrust `HTTP_PROXY`, is ignored: a member is no CGI script.
+/// Returns the configured proxies. As in Go, the upper-case name takes precedence and an empty
+/// value counts as unset. The variables are not flags, so they apply with a config file too.
+/// `REQUEST_METHOD`, which makes Go distrust `HTTP_PROXY`, is ignored because a member never runs
+/// under CGI.
 pub(super) fn of_environment(environment: &[(OsString, OsString)]) -> Proxies {
     let value = |name: &str| {
         let mut named = environment.iter().filter(|(found, _)| found == name);

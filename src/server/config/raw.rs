@@ -1,5 +1,5 @@
-//! The settings as given: flags and environment, or a file in their place. Each value is known to
-//! be of its flag's kind.
+//! Raw settings from flags and environment variables, or from a config file. Each value is checked
+//! against its flag's kind. The parser is hand-written to behave exactly like Go's `flag` package.
 
 use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::settings::{Settings, number};
 
-/// What a command line asks for.
+/// The action requested by the command line.
 #[derive(Debug)]
 pub(crate) enum Asked {
     Help,
@@ -19,7 +19,7 @@ pub(crate) enum Asked {
     Serve(RawConfig),
 }
 
-/// How a value was set.
+/// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Means {
     Flag,
@@ -29,18 +29,19 @@ pub(crate) enum Means {
 
 #[derive(Debug, Default)]
 pub(crate) struct RawConfig {
-    /// Flags that were set, by any means.
+    /// Flags that were set explicitly, from any source.
     set: BTreeMap<&'static str, String>,
-    /// Everything comes from this file.
+    /// The config file, if one replaced the flags and environment.
     pub(crate) file: Option<PathBuf>,
     pub(crate) warnings: Vec<Warning>,
 }
 
-/// Ends each word of a list from a file, where a word may contain a comma, or be empty.
+/// Terminates each item of a list from a config file, where an item may be empty or contain a
+/// comma.
 const WORDS: &str = "\u{1f}";
 
-/// Reads the arguments after the program's name, in the forms that Go's `flag` package takes:
-/// `--flag value`, `--flag=value`, the same with one dash, and `--flag` for a boolean.
+/// Parses the arguments after the binary name in the forms that Go's `flag` package accepts:
+/// `--flag value`, `--flag=value`, either with a single dash, and `--flag` for a boolean.
 pub(crate) fn read(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -93,7 +94,7 @@ pub(crate) fn read(
 }
 
 impl RawConfig {
-    /// With nothing set yet; everything will come from this file.
+    /// Creates an empty configuration to be filled from the file at `path`.
     pub(crate) fn of_file(path: &str) -> RawConfig {
         RawConfig {
             file: Some(path.into()),
@@ -109,8 +110,8 @@ impl RawConfig {
         means: &Means,
     ) -> Result<(), Error> {
         let value = value::in_bytes(flag, &value).unwrap_or(value);
-        // In a file, words from a list are checked where they are read, with etcd's messages for a
-        // file.
+        // Enumerated values from a file are validated where they are used, because etcd has
+        // different messages for them.
         let judged_later = matches!(flag.kind, Kind::Choice(_) | Kind::Choices(_));
         let is_judged = *means != Means::File || !judged_later;
         if is_judged && let Err(why) = value::check(flag.kind, &value) {
@@ -132,13 +133,12 @@ impl RawConfig {
         Ok(())
     }
 
-    /// Sets a list that is a list in the file, too.
+    /// Sets a list flag from a YAML sequence.
     pub(crate) fn set_words(&mut self, flag: &'static Flag, words: &[String]) -> Result<(), Error> {
         self.set(flag, words.iter().flat_map(|word| [word.as_str(), WORDS]).collect(), &Means::File)
     }
 
-    /// Adds what is not on the command line: everything from a file, which replaces the rest, or
-    /// what the environment has.
+    /// Merges in the environment, or replaces all settings with the config file if one is given.
     fn complete(
         mut self,
         file: String,
@@ -157,8 +157,8 @@ impl RawConfig {
         Ok(self)
     }
 
-    /// `ETCD_*` variables set what no flag has set. As in etcd, a flag and its variable together
-    /// are an error, and a variable that belongs to no flag is only a warning.
+    /// Applies `ETCD_*` environment variables. As in etcd, setting both a flag and its variable is
+    /// an error, and an unknown variable is only a warning.
     fn read_variables(&mut self, variables: BTreeMap<String, String>) -> Result<(), Error> {
         let flags = flags::all().chain(REMOVED.iter().map(|removed| &removed.flag));
         let by_variable: BTreeMap<String, &'static Flag> =
@@ -177,7 +177,7 @@ impl RawConfig {
         Ok(())
     }
 
-    /// A removed flag sets its successor, unless that is set itself.
+    /// Copies the value of each removed flag to its successor, unless the successor is set.
     fn pass_on_removed(&mut self) -> Result<(), Error> {
         let mut gates = Vec::new();
         for removed in REMOVED {
@@ -187,7 +187,7 @@ impl RawConfig {
                 Becomes::Flag(name) => {
                     let to = format!("--{name}");
                     self.warnings.push(Warning::Renamed { from: removed.flag.name, to });
-                    let successor = flags::find(name).expect("a test looks for each");
+                    let successor = flags::find(name).expect("successors are checked by a test");
                     if !self.is_set(name) {
                         self.set(successor, value, &Means::Flag)?;
                     }
@@ -202,7 +202,7 @@ impl RawConfig {
             }
         }
         if !gates.is_empty() {
-            // The last one wins, so the flag itself comes last.
+            // The last value wins, so the explicit `--feature-gates` goes last.
             gates.push(self.text("feature-gates").to_owned());
             self.set.insert("feature-gates", gates.join(","));
         }
@@ -220,7 +220,7 @@ impl RawConfig {
             match flag.effect {
                 Effect::Inert if !is_default() => self.warnings.push(Warning::NoEffect(flag.name)),
                 Effect::Removed => {
-                    let removed = removed::find(name).expect("it is in that table");
+                    let removed = removed::find(name).expect("flag is in REMOVED");
                     if removed.becomes == Becomes::Nothing {
                         self.warnings.push(Warning::Obsolete(flag.name));
                     }
@@ -234,13 +234,13 @@ impl RawConfig {
         self.set.contains_key(name)
     }
 
-    /// The names of those that are set.
+    /// Returns the names of all flags that were set.
     pub(crate) fn given(&self) -> Vec<String> {
         let removed = self.warnings.iter().filter_map(Warning::removed_flag);
         self.set.keys().copied().chain(removed).map(str::to_owned).collect()
     }
 
-    /// The value as given, or the default.
+    /// Returns the flag's value, or its default.
     pub(crate) fn text(&self, name: &str) -> &str {
         match self.set.get(name) {
             Some(value) => value,
@@ -248,7 +248,7 @@ impl RawConfig {
         }
     }
 
-    /// The words of a list; none when it is empty.
+    /// Returns the items of a list flag. An empty value has none.
     pub(crate) fn words(&self, name: &str) -> Vec<String> {
         let text = self.text(name);
         match self.file.is_some() && self.is_set(name) {
@@ -272,11 +272,11 @@ impl RawConfig {
 }
 
 const CHECKED: &str = "values are checked when they are set, defaults by a test";
-const NAMED: &str = "asked for by its name in the table";
+const NAMED: &str = "flag is in the flag table";
 
 const CONFIG_FILE: &str = "ETCD_CONFIG_FILE";
 
-/// etcd's variables, by name.
+/// Collects the `ETCD_*` environment variables.
 fn variables(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<BTreeMap<String, String>, Error> {

@@ -1,5 +1,5 @@
-//! Flags of earlier releases of etcd, which command lines in the wild still contain, with their
-//! successors; and those that will be removed next.
+//! Flags that etcd has removed but that deployments still pass, with their successors, and flags
+//! that etcd has deprecated.
 
 use Becomes::{Flag, Gate, Nothing};
 use Kind::{Anything, Bool, Count, Duration, Number, Text};
@@ -13,13 +13,13 @@ use super::{
     flags::{self, Effect, Kind, Section},
 };
 
-/// What a value of a removed flag means today.
+/// The replacement of a removed flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Becomes {
     Nothing,
-    /// The same as for this flag.
+    /// The value applies to this flag.
     Flag(&'static str),
-    /// Whether this feature is on.
+    /// The value sets this feature gate.
     Gate(features::Gate),
 }
 
@@ -51,7 +51,7 @@ const fn removed(name: &'static str, kind: Kind, becomes: Becomes) -> Removed {
     Removed { flag: flags::Flag { name, section, kind, default: "", effect, help: "" }, becomes }
 }
 
-#[rustfmt::skip] // a table
+#[rustfmt::skip] // table layout
 pub(crate) const REMOVED: &[Removed] = &[
     removed("discovery-proxy", Text, Nothing),
     removed("enable-v2", Bool, Nothing),

@@ -1,4 +1,4 @@
-//! Settings of what a member does besides storing keys: corruption checks and traces.
+//! Settings for corruption checks and distributed tracing.
 
 use super::{Error, raw::RawConfig};
 use crate::node::CorruptionRules;
@@ -25,7 +25,7 @@ pub struct Tracing {
     pub address: String,
     pub service_name: String,
     pub instance_id: Option<String>,
-    /// Traces that are sent, out of a million.
+    /// Traces sampled per million.
     pub sampling_rate: u32,
 }
 

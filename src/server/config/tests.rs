@@ -1,4 +1,4 @@
-//! Configurations as a whole: defaults, etcd's command lines, and each refusal with its message.
+//! Tests of whole configurations: defaults, etcd command lines and error messages.
 
 mod labels;
 
@@ -73,9 +73,9 @@ fn tokens_and_the_cost_of_passwords_are_taken_from_their_flags() {
     for (value, why) in [
         ("opaque", "expected simple or jwt"),
         ("jwt", "sign-method is missing"),
-        ("jwt,sign-method", "each option is a name and a value"),
-        ("jwt,sign-method=a=b", "each option is a name and a value"),
-        ("jwt,ttl=1m,ttl=2m,sign-method=RS256", "an option is given twice"),
+        ("jwt,sign-method", "expected options as NAME=VALUE"),
+        ("jwt,sign-method=a=b", "expected options as NAME=VALUE"),
+        ("jwt,ttl=1m,ttl=2m,sign-method=RS256", "duplicate option"),
         ("jwt,ttl=soon,sign-method=RS256", "ttl is not a duration"),
     ] {
         let error = read(&format!("--auth-token={value}")).unwrap_err();
@@ -159,7 +159,7 @@ fn urls_that_cannot_be_are_refused() {
         "--advertise-client-urls http://:1",
         r#"--advertise-client-urls "http://:1" must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket" (unexpected empty host (http://:1))"#,
     );
-    // To etcd, a flag without URLs is not set.
+    // etcd treats an empty URL list as unset.
     let config = config("--listen-peer-urls=");
     assert_eq!(config.peers.listen[0].url.as_str(), "http://localhost:2380");
 }
@@ -329,7 +329,7 @@ fn automatic_compaction_is_by_time_or_by_revisions() {
     refuses("--auto-compaction-mode=", "undefined auto-compaction-mode");
 }
 
-/// etcd 3.7.3 has the same messages for these mistakes.
+/// The expected messages are those of etcd 3.7.3.
 #[test]
 fn what_does_not_fit_together_is_refused_in_etcds_words() {
     refuses("--logger=capnslog", "--logger=capnslog is removed in v3.5");
@@ -449,7 +449,7 @@ fn corruption_checks_are_switched_by_gates_and_by_the_flags_of_old() {
 #[test]
 fn traces_are_sent_when_that_is_enabled() {
     let tracing = |arguments: &str| config(arguments).tracing;
-    // Settings of what is switched off are not checked.
+    // Tracing flags are not validated while tracing is disabled.
     assert_eq!(tracing("--distributed-tracing-sampling-rate=-1"), None);
     let defaults = Tracing {
         address: "localhost:4317".into(),

@@ -1,4 +1,5 @@
-//! How long members wait for a leader: `--timing`, or etcd's own flags, which win.
+//! Raft timing: the `--timing` preset, unless `--heartbeat-interval` or `--election-timeout`
+//! overrides it.
 
 use std::time::Duration;
 
@@ -6,10 +7,10 @@ use super::{Error, Warning, raw::RawConfig};
 use crate::node::TimingRules;
 use base::types::Timing;
 
-/// etcd's bound for `--election-timeout`, in milliseconds.
+/// etcd's maximum `--election-timeout`, in milliseconds.
 pub(super) const ELECTION_MS_MAX: u64 = 50_000;
 
-/// What `--timing` may be.
+/// Valid values of `--timing`.
 pub(crate) const WORDS: &[&str] = &["auto", "lan", "regional", "global"];
 
 const HEARTBEAT: &str = "heartbeat-interval";
@@ -22,7 +23,7 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
         let heartbeat = Duration::from_millis(heartbeat_ms);
         TimingRules::Wanted(Timing { heartbeat, election: heartbeat * 10 })
     };
-    // A word from a file has not been checked yet.
+    // A value from a config file has not been validated yet.
     let by_word = match word {
         "auto" => TimingRules::Measured,
         "lan" => named(50),
@@ -43,7 +44,7 @@ pub(super) fn timing(raw: &RawConfig, warnings: &mut Vec<Warning>) -> Result<Tim
     Ok(TimingRules::Fixed(flags))
 }
 
-/// `election` is at least five times `heartbeat`.
+/// Validates etcd's timing flags. The election timeout must be at least 5 heartbeat intervals.
 fn of_flags(raw: &RawConfig) -> Result<Timing, Error> {
     let settings = raw.settings();
     let (heartbeat_ms, election_ms) = (settings.heartbeat_interval, settings.election_timeout);

@@ -1,4 +1,5 @@
-//! URLs of members: where to listen, and what to tell others.
+//! Listen and advertise URLs. The parser is hand-written to reproduce the rules and error messages
+//! of etcd and Go's `net/url`.
 
 use std::{
     fmt,
@@ -6,8 +7,8 @@ use std::{
     path::PathBuf,
 };
 
-/// A URL as etcd accepts it for members: `http://host:port`, `https://host:port`, `unix://path` or
-/// `unixs://path`. Ordered and printed by its text.
+/// A member URL as etcd accepts it: `http://host:port`, `https://host:port`, `unix://path` or
+/// `unixs://path`. Ordered and displayed by its string form.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url {
     text: String,
@@ -15,7 +16,7 @@ pub struct Url {
     pub place: Place,
 }
 
-/// What a URL names.
+/// The host and port, or the socket path, of a URL.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Place {
     /// `host` is a name or an IP address, without brackets.
@@ -26,7 +27,7 @@ pub enum Place {
     Unix(PathBuf),
 }
 
-/// A place that a listener can be bound to.
+/// A URL with a bindable address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenUrl {
     pub url: Url,
@@ -48,9 +49,9 @@ pub enum Error {
     HostPort(String),
     #[error("URL must not contain a path: {0}")]
     Path(String),
-    #[error("URL names no socket: {0}")]
+    #[error("URL has no socket path: {0}")]
     NoSocket(String),
-    /// What Go's URL parser refuses, in its words.
+    /// An error of Go's URL parser, with its message.
     #[error("parse {text:?}: {why}")]
     Malformed { text: String, why: String },
     #[error("listen tcp: address {0}: invalid port")]
@@ -78,7 +79,7 @@ impl Url {
         Ok(Url { text, tls, place })
     }
 
-    /// A URL that others can use: it has a host.
+    /// Parses a URL to advertise, which must have a host.
     pub fn parse_advertised(text: &str) -> Result<Url, Error> {
         let url = Url::parse(text)?;
         match &url.place {
@@ -99,7 +100,7 @@ impl fmt::Display for Url {
 }
 
 impl ListenUrl {
-    /// Listening needs an IP address; `localhost` stands for 127.0.0.1.
+    /// Parses a listen URL. The host must be an IP address, or `localhost` for 127.0.0.1.
     pub fn parse(text: &str) -> Result<ListenUrl, Error> {
         let url = Url::parse(text)?;
         let address = match &url.place {
@@ -115,18 +116,18 @@ impl ListenUrl {
         Ok(ListenUrl { url, address })
     }
 
-    /// Whether it means all addresses of the machine.
+    /// Returns whether the address is `0.0.0.0` or `[::]`.
     pub fn is_for_all(&self) -> bool {
         matches!(self.address, Address::Tcp(address) if address.ip().is_unspecified())
     }
 
-    /// Whether the system chooses the port.
+    /// Returns whether the system chooses the port.
     pub fn any_port(&self) -> bool {
         matches!(self.address, Address::Tcp(address) if address.port() == 0)
     }
 }
 
-/// The scheme in lower case and what follows its colon, split as Go does it.
+/// Splits a URL as Go does, into the lower-cased scheme and the part after the colon.
 fn split_scheme(text: &str) -> Result<(String, &str), Error> {
     let malformed = |why: &str| Error::Malformed { text: text.to_owned(), why: why.to_owned() };
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.'));
@@ -142,7 +143,7 @@ fn split_scheme(text: &str) -> Result<(String, &str), Error> {
     }
 }
 
-/// `host:port`, with an IPv6 address in brackets and nothing after the port.
+/// Parses `host:port`. An IPv6 address must be in brackets, and nothing may follow the port.
 fn tcp(text: &str, rest: &str) -> Result<Place, Error> {
     let malformed = |why: String| Error::Malformed { text: text.to_owned(), why };
     let no_host_and_port = || Error::HostPort(text.to_owned());
@@ -231,7 +232,7 @@ mod tests {
         refuses("http://1.2.3.4:+1", r#"parse "http://1.2.3.4:+1": invalid port ":+1" after host"#);
         refuses("http://example.com:80", "expected IP in URL for binding (http://example.com:80)");
         refuses("http://:80", "expected IP in URL for binding (http://:80)");
-        refuses("unix://", "URL names no socket: unix://");
+        refuses("unix://", "URL has no socket path: unix://");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! From settings to a [`Config`]: everything invalid is refused here.
+//! Validates raw settings and builds a [`Config`].
 
 mod logging;
 mod security;
@@ -19,10 +19,11 @@ use crate::{
 };
 use base::{duration, network::Proxies, tls};
 
-/// Largest `--max-request-bytes`: what one gRPC message and one log record can hold.
+/// Upper bound of `--max-request-bytes`, set by the size of one gRPC message and one log record.
 const REQUEST_BYTES_MAX: usize = 1 << 30;
 
-/// The name of a nameless member in a cluster of one; the member then does not find itself there.
+/// Name used in the default initial cluster if `--name` is empty. The member then fails to find
+/// itself in that list.
 const NAME_DEFAULT: &str = "default";
 
 pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
@@ -36,7 +37,7 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
     let clients = listeners(&raw, &CLIENTS, &mut warnings)?;
     let http = http::http(&raw, &clients)?;
     let metrics_listen = extra_listeners(&raw, METRICS, &clients)?;
-    // With a file, etcd uses its default.
+    // With a config file, etcd falls back to the default advertised URL.
     if raw.is_set("listen-client-urls")
         && !raw.is_set("advertise-client-urls")
         && raw.file.is_none()
@@ -51,9 +52,9 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
         name,
         labels: labels(&raw)?,
         proxies: Proxies::default(),
-        // Without URLs the flag has its default, which does not say where the member is.
+        // An empty value means the default, which is not the member's real address.
         peer_urls_are_set: raw.is_set(PEERS.advertise) && !raw.text(PEERS.advertise).is_empty(),
-        // With a discovery token, the other one is ignored.
+        // A discovery token overrides `--initial-cluster-token`.
         token_is_set: raw.is_set("initial-cluster-token")
             && !matches!(discovery, Discovery::Registry(_)),
         discovery,
@@ -72,14 +73,14 @@ pub(crate) fn check(raw: RawConfig) -> Result<(Config, Vec<Warning>), Error> {
         metrics_listen,
         log,
     };
-    // Checked whether or not there are certificates for it.
+    // Validate the TLS protocol flags even if TLS is unused.
     security::protocol(&raw)?;
     Ok((config, warnings))
 }
 
 fn labels(raw: &RawConfig) -> Result<Labels, Error> {
     let text = |flag| raw.text(flag).to_owned();
-    // Its value has been checked.
+    // The value was validated during parsing.
     let role = Role::parse(raw.text("role")).unwrap_or_default();
     let labels = Labels { region: text("region"), zone: text("zone"), role: role.into() };
     if labels.region.is_empty() && !labels.zone.is_empty() {
@@ -102,7 +103,7 @@ fn data_dir(raw: &RawConfig, name: &str) -> String {
     }
 }
 
-/// The URLs of a flag, sorted, each once.
+/// Parses a flag's URLs, sorted and deduplicated.
 pub(super) fn urls<T>(
     raw: &RawConfig,
     flag: &'static str,
@@ -119,7 +120,7 @@ fn parse_urls<T>(
     text: impl Fn(&T) -> String,
 ) -> Result<Vec<T>, url::Error> {
     let value = match raw.text(flag) {
-        // To etcd, a flag without URLs is not set.
+        // etcd treats an empty URL list as unset.
         "" => super::flags::find(flag).map_or("", |flag| flag.default),
         value => value,
     };
@@ -134,7 +135,7 @@ fn listen_urls(raw: &RawConfig, flag: &'static str) -> Result<Vec<ListenUrl>, Er
     urls(raw, flag, ListenUrl::parse, |listen| listen.url.to_string())
 }
 
-/// Flags whose URLs are served with the clients' certificate.
+/// Flags whose listeners use the client-facing server certificate.
 const CLIENT_LISTENERS: [&str; 3] = ["listen-client-urls", "listen-client-http-urls", METRICS];
 
 const METRICS: &str = "listen-metrics-urls";
@@ -153,7 +154,7 @@ fn listeners(
             false => Error::BadClientUrls { value, why },
         }
     })?;
-    // Members prepare to call each other, whatever they listen on.
+    // Peer TLS is always loaded, because dialing may need it even if the listeners are plaintext.
     let is_needed = names.listen == PEERS.listen || clients_need_tls(raw)?;
     let tls = security::source(raw, names, is_needed, warnings)?;
     for listener in &listen {
@@ -183,7 +184,7 @@ fn no_certificate(names: &Names, url: &Url) -> Error {
     Error::NoCertificate { what, url: url.to_string(), flags }
 }
 
-/// Listeners as well as the clients' own, with the clients' certificate.
+/// Parses additional listeners that share the client-facing server certificate.
 pub(super) fn extra_listeners(
     raw: &RawConfig,
     flag: &'static str,
@@ -213,11 +214,11 @@ fn founding(
         "" if raw.file.is_some() => ClusterState::New,
         other => return Err(Error::UnknownClusterState(other.to_owned())),
     };
-    // A member that is told of no other one is the cluster, whatever its name and URLs.
+    // By default the cluster consists of this member alone, whatever its name and URLs.
     let own = |name: &str| vec![(name.to_owned(), advertise.to_vec())];
     let token = raw.text("initial-cluster-token").to_owned();
     match discovery {
-        // Only until the others are known; the ids come from this token.
+        // A placeholder until discovery completes. Member IDs derive from the discovery token.
         Discovery::Registry(registry) => {
             Ok(Founding { state, token: registry.token.clone(), members: own(name) })
         }
@@ -236,7 +237,7 @@ fn out_of_range(raw: &RawConfig, flag: &'static str, why: &'static str) -> Error
     Error::OutOfRange { flag, value: raw.text(flag).to_owned(), why }
 }
 
-/// The plain settings; the few that have bounds are checked.
+/// Returns the numeric and boolean settings after checking their bounds.
 fn settings(raw: &RawConfig) -> Result<Settings, Error> {
     let settings = raw.settings();
     for (flag, value, most, why) in [

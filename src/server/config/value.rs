@@ -1,4 +1,4 @@
-//! Reads the text of a value as Go's flag package does, with its messages for invalid ones.
+//! Validates flag values with the rules and error messages of Go's `flag` package.
 
 use super::{Features, url};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 use base::{duration, region, size};
 
-/// Whether a text is a value of this kind, and if not, why.
+/// Checks that `value` is valid for `kind`. The error is the reason.
 pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
     match kind {
         Kind::Text | Kind::List | Kind::Anything => Ok(()),
@@ -20,7 +20,7 @@ pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
         Kind::Number => number(value).map(drop).map_err(|wrong| wrong.to_string()),
         Kind::Duration => duration::parse(value).map(drop).ok_or_else(|| SYNTAX.to_owned()),
         Kind::Urls if value.is_empty() => Ok(()),
-        // The form of a port that is too large is valid: listening on it fails.
+        // An out-of-range port is syntactically valid; etcd reports it only when listening.
         Kind::Urls => match urls(value) {
             Ok(_) | Err(url::Error::Port(_)) => Ok(()),
             Err(error) => Err(error.to_string()),
@@ -43,13 +43,13 @@ pub(crate) fn check(kind: Kind, value: &str) -> Result<(), String> {
     }
 }
 
-/// A size with a unit as a plain number, if the flag takes bytes.
+/// Converts a size with a unit, such as `8GiB`, to bytes if `flag` takes bytes.
 pub(crate) fn in_bytes(flag: &Flag, value: &str) -> Option<String> {
     let has_unit = flag.name.ends_with("-bytes") && value.ends_with(char::is_alphabetic);
     size::parse(value).ok().filter(|_| has_unit).map(|bytes| bytes.to_string())
 }
 
-/// Whether two texts mean the same value.
+/// Returns whether two strings parse to the same value.
 pub(crate) fn same(kind: Kind, one: &str, other: &str) -> bool {
     match kind {
         Kind::Bool => bool(one) == bool(other),

@@ -1,4 +1,4 @@
-//! What is worth mentioning about a valid configuration.
+//! Warnings about a valid configuration.
 
 use std::fmt;
 
@@ -7,33 +7,33 @@ use base::telemetry::Level;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// Everything comes from this file.
+    /// All settings come from this config file.
     FileLoaded(String),
     /// An unknown key in the file.
     UnknownKey(String),
-    /// A flag that has no meaning here.
+    /// A flag that has no effect in Orrery.
     NoEffect(&'static str),
-    /// A flag that etcd is about to remove, in its words.
+    /// A flag that etcd has deprecated, with etcd's message.
     Deprecated { flag: &'static str, words: &'static str },
-    /// A flag of an earlier etcd that no longer has a meaning.
+    /// A removed etcd flag without a successor.
     Obsolete(&'static str),
-    /// A flag of an earlier etcd, and what it is today.
+    /// A removed etcd flag and its successor.
     Renamed { from: &'static str, to: String },
-    /// An `ETCD_` variable that belongs to no flag.
+    /// An `ETCD_*` environment variable that matches no flag.
     UnknownVariable(String),
-    /// TLS files, or automatic TLS, for a URL that begins with http.
+    /// TLS is configured, but this listen URL is plaintext.
     TlsUnused(String),
-    /// Automatic TLS as well as certificate files: the files win.
+    /// Auto TLS is ignored because certificate files are set.
     AutoTlsUnused(&'static str),
-    /// A feature that is always on here, or that has nothing to switch.
+    /// A feature gate that is always on or does not apply to Orrery.
     GateNoEffect(Gate),
-    /// A cost that bcrypt does not support: the default is used.
+    /// An out-of-range bcrypt cost, replaced by the default.
     BcryptCost(u64),
-    /// Unknown parts of `--auth-token`.
+    /// Unknown options in `--auth-token`.
     UnknownTokenOptions(Vec<String>),
-    /// `--timing` as well as etcd's flags, which win.
+    /// `--timing` is overridden by etcd's timing flags.
     TimingUnused(String),
-    /// Reads that ask for no consistency may miss the newest writes.
+    /// A default consistency level that allows stale reads.
     WeakReads(String),
 }
 
@@ -42,7 +42,7 @@ impl Warning {
         if matches!(self, Warning::FileLoaded(_)) { Level::Info } else { Level::Warn }
     }
 
-    /// The flag of an earlier etcd that it is about.
+    /// Returns the removed etcd flag that the warning refers to, if any.
     pub(super) fn removed_flag(&self) -> Option<&'static str> {
         if let Warning::Obsolete(flag) | Warning::Renamed { from: flag, .. } = self {
             Some(flag)
@@ -51,7 +51,7 @@ impl Warning {
         }
     }
 
-    /// The flag, variable, key or URL that it is about.
+    /// Returns the flag, environment variable, key or URL that the warning refers to.
     pub fn about(&self) -> String {
         match self {
             Warning::FileLoaded(path) => path.clone(),
@@ -83,7 +83,7 @@ impl fmt::Display for Warning {
             Warning::Deprecated { words, .. } => f.write_str(words),
             Warning::Obsolete(_) => f.write_str("flag is no longer supported - ignoring"),
             Warning::Renamed { from, to } => {
-                write!(f, "--{from} was removed from etcd; it is taken for {to}")
+                write!(f, "--{from} was removed from etcd; treating it as {to}")
             }
             Warning::UnknownVariable(_) => f.write_str("unrecognized environment variable"),
             Warning::TlsUnused(_) => f.write_str(
@@ -93,7 +93,7 @@ impl fmt::Display for Warning {
                 f.write_str("ignoring automatic TLS since certificate files are given")
             }
             Warning::TimingUnused(_) => f.write_str(
-                "ignoring the timing since --heartbeat-interval or --election-timeout is given",
+                "ignoring --timing since --heartbeat-interval or --election-timeout is set",
             ),
             Warning::GateNoEffect(_) => f.write_str("feature gate has no effect here"),
             Warning::BcryptCost(_) => {
@@ -101,8 +101,7 @@ impl fmt::Display for Warning {
             }
             Warning::UnknownTokenOptions(_) => f.write_str("unknown JWT options"),
             Warning::WeakReads(_) => f.write_str(
-                "reads may be answered with what is no longer the newest; kube-apiserver needs \
-                 strong",
+                "reads may return stale data; kube-apiserver needs strong consistency",
             ),
         }
     }

@@ -1,12 +1,15 @@
-//! YAML as etcd reads it: the first document of a file, turned into what JSON can express.
+//! A YAML reader that matches etcd's: it reads the first document of a file into values that JSON
+//! can express.
 //!
-//! etcd uses a port of libyaml and, on top of it, the rules of Go's yaml.v2, so this is YAML 1.1 as
-//! that reader understands it. A merge key (`<<`) counts where it stands: it replaces the keys
-//! before it, and the keys after it replace what it brought. Of two equal keys the last one counts.
+//! etcd uses Go's yaml.v2, a port of libyaml that implements YAML 1.1. The rules on top of
+//! libyaml's parser are hand-written here so that a file means exactly what it means to etcd. A
+//! merge key (`<<`) applies in place: it overrides earlier keys, and later keys override it. The
+//! last of duplicate keys wins.
 //!
-//! This reader is a little more generous than etcd: it takes documents that declare YAML 1.2, a `?`
-//! within words in brackets, and any text as a `!!timestamp`. It is stricter about a colon right
-//! before a comma or a bracket (`[a:, b]`), which etcd does not take for the mark of a key.
+//! This reader is slightly more lenient than etcd: it accepts a YAML 1.2 directive, `?` inside
+//! plain scalars in flow collections, and any string as a `!!timestamp`. It is stricter about a
+//! colon directly before a comma or bracket (`[a:, b]`), which etcd does not treat as a key
+//! indicator.
 
 mod parse;
 mod scalar;
@@ -18,11 +21,11 @@ use super::Error;
 use base::text_encoding;
 use scalar::{Meaning, Scalar};
 
-/// Its nodes stand side by side and refer to each other by index, so a document may be of any
-/// depth: nothing here is recursive.
+/// A parsed document. Nodes live in a flat arena and refer to each other by index, so no operation
+/// recurses, whatever the depth.
 #[derive(Debug)]
 pub(super) struct Document {
-    /// The first one is the document's root; there is always one.
+    /// Never empty; the first node is the root.
     nodes: Vec<Node>,
 }
 
@@ -40,12 +43,12 @@ struct Pair {
     value: usize,
 }
 
-/// The value at one place of a document.
+/// A borrowed view of one node.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value<'a> {
     Null,
     Bool(bool),
-    /// As in JSON, and as written in the file.
+    /// A number in its JSON form and as spelled in the file.
     Number {
         json: &'a str,
         written: &'a str,
@@ -67,10 +70,10 @@ pub(super) struct Map<'a> {
     pairs: &'a [Pair],
 }
 
-/// Reads a file's content, in UTF-8 or, with a byte order mark, in UTF-16.
+/// Parses a file in UTF-8, or in UTF-16 with a byte order mark.
 ///
 /// # Errors
-/// It is not YAML, or holds something that JSON cannot express; in etcd's words.
+/// Fails, with etcd's message, if the input is not YAML or cannot be expressed in JSON.
 pub(super) fn read(bytes: &[u8]) -> Result<Document, Error> {
     let text = text_encoding::decode(bytes).map_err(|why| Error::NotYaml(why.to_owned()))?;
     let document = Document { nodes: parse::nodes(&text).map_err(Error::NotYaml)? };
@@ -93,11 +96,11 @@ impl Document {
             },
             Node::List(items) => Value::List(List { document: self, items }),
             Node::Map(pairs) => Value::Map(Map { document: self, pairs }),
-            Node::Alias { .. } => Value::Null, // none stands for another one
+            Node::Alias { .. } => Value::Null, // an alias never targets another alias
         }
     }
 
-    /// The place that an alias stands for, or the place itself.
+    /// Resolves an alias. Any other node resolves to itself.
     fn target(&self, place: usize) -> usize {
         match &self.nodes[place] {
             Node::Alias { target, .. } => *target,
@@ -105,13 +108,13 @@ impl Document {
         }
     }
 
-    /// Whether this key brings in other maps.
+    /// Returns whether the node is a merge key.
     fn is_merge(&self, key: usize) -> bool {
         matches!(&self.nodes[key], Node::Scalar(Scalar { meaning: Meaning::Merge, .. }))
     }
 
-    /// The places of the maps that a merge key brings in, in reading order: the first one of a list
-    /// is read last, and so wins over the others. `None` if anything in it is not a map.
+    /// Returns the maps that a merge key refers to, in the order in which they apply: the first map
+    /// of a list comes last, and so wins. Returns `None` if any item is not a map.
     fn merged(&self, value: usize) -> Option<Vec<usize>> {
         let maps = match &self.nodes[value] {
             Node::List(items) => items.iter().rev().copied().collect(),
@@ -121,13 +124,13 @@ impl Document {
         maps.iter().all(is_map).then_some(maps)
     }
 
-    /// A key as in JSON, where all keys are texts.
+    /// Converts a key to a string, as JSON requires.
     fn key(&self, place: usize) -> String {
         match self.at(place) {
             Value::Bool(choice) => choice.to_string(),
             Value::Number { json, .. } => json.to_owned(),
             Value::Text(text) => text.to_owned(),
-            // The check lets no such key through.
+            // Already rejected by validation.
             Value::Null | Value::List(_) | Value::Map(_) => String::new(),
         }
     }
@@ -140,11 +143,11 @@ impl<'a> List<'a> {
 }
 
 impl<'a> Map<'a> {
-    /// Each key once, with the value that counts.
+    /// Returns the entries with merge keys and duplicates resolved.
     pub(super) fn settings(self) -> BTreeMap<String, Value<'a>> {
         let document = self.document;
         let mut settings = BTreeMap::new();
-        // What is still to be read, the next pair last.
+        // Stack of the remaining pairs.
         let mut ahead: Vec<Pair> = self.pairs.iter().rev().copied().collect();
         while let Some(Pair { key, value }) = ahead.pop() {
             if !document.is_merge(key) {

@@ -1,4 +1,4 @@
-//! What etcd leaves behind: a bbolt file, and a log that continues where the file ends.
+//! Reads an etcd data directory: a bbolt file, and a WAL with the entries after it.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -9,7 +9,7 @@ use super::{Error, load, names, replay, scratch_dir, wal};
 use crate::storage::{Place, Storage};
 use base::bbolt::Database;
 
-/// A data directory of etcd.
+/// Paths of an etcd data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeftBehind {
     /// `member/snap`.
@@ -18,27 +18,27 @@ pub struct LeftBehind {
     pub wal: PathBuf,
 }
 
-/// The data directory of etcd at this path; `None` if there is something else.
+/// Returns the etcd data directory at `path`, or `None` if there is none.
 pub fn find(path: &Path) -> Option<LeftBehind> {
     let member = path.join("member");
     let found = LeftBehind { snap: member.join("snap"), wal: member.join("wal") };
     found.snap.join("db").is_file().then_some(found)
 }
 
-/// A directory that was opened, only for reading.
+/// A data directory opened read-only.
 pub(super) struct Opened {
     pub(super) database: Database,
-    /// Index of the last entry whose changes the file holds.
+    /// Index of the last entry applied to the bbolt file.
     pub(super) applied: u64,
-    /// With the entries that the file lacks: all that the log has, as if this member were elected.
-    /// Even the last ones may have been acknowledged, since etcd records later, and without an
-    /// fsync, that they are committed.
+    /// All WAL entries after `applied`, as if this member had been elected leader. Entries beyond
+    /// the commit index may have been acknowledged too, because etcd persists that index later and
+    /// without fsync.
     pub(super) wal: wal::Wal,
 }
 
 impl LeftBehind {
-    /// Finds what an import would refuse, without changing etcd's files. Some logs need a trial
-    /// import, which is made in a temporary directory below `scratch`.
+    /// Checks that an import would succeed, without modifying etcd's files. Some WALs need a trial
+    /// import, which runs in a temporary directory under `scratch`.
     pub fn check(&self, scratch: &Path) -> Result<(), Error> {
         let Opened { database, wal, .. } = self.open()?;
         load::check(&database)?;
@@ -53,8 +53,7 @@ impl LeftBehind {
     pub(super) fn open(&self) -> Result<Opened, Error> {
         let database = open(&self.snap.join("db"))?;
         let applied = consistent_index(&database)?;
-        // A snapshot from another member that etcd had received but not yet put in the file's
-        // place.
+        // Prefer a snapshot that etcd had received from the leader but not yet installed.
         let mut received = self.received(applied)?;
         while let Some((index, path)) = received.pop() {
             let wal = wal::read(&self.wal, index)?;
@@ -65,7 +64,7 @@ impl LeftBehind {
         Ok(Opened { database, applied, wal: wal::read(&self.wal, applied)? })
     }
 
-    /// Files of received snapshots that are newer than an entry, the newest last.
+    /// Returns the received snapshot files with an index above `after`, in ascending order.
     fn received(&self, than: u64) -> Result<Vec<(u64, PathBuf)>, Error> {
         let failed = |error| Error::File { path: self.snap.clone(), error };
         let mut found = Vec::new();
@@ -84,7 +83,7 @@ impl LeftBehind {
     }
 }
 
-/// etcd holds a lock on its file while it runs.
+/// Opens a bbolt file. Fails if etcd is running, because it holds a lock on the file.
 fn open(path: &Path) -> Result<Database, Error> {
     let failed = |error| Error::File { path: path.to_owned(), error };
     let file = File::open(path).map_err(failed)?;
@@ -95,7 +94,7 @@ fn open(path: &Path) -> Result<Database, Error> {
     }
 }
 
-/// The last entry whose changes the file holds.
+/// Returns the index of the last entry applied to the file.
 fn consistent_index(database: &Database) -> Result<u64, Error> {
     load::meta_number(database, names::CONSISTENT_INDEX)
 }

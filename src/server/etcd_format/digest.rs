@@ -1,4 +1,4 @@
-//! A number that tells restored states apart.
+//! A digest that identifies a restored state.
 
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -14,16 +14,18 @@ use crate::{
 };
 use base::types::Revision;
 
-/// A digest of a store's keys, leases, users and roles.
+/// Returns a digest of the store's keys, leases, users and roles.
 pub fn state_digest(snapshot: &Snapshot) -> Result<u64, Error> {
     digest(snapshot, Head::read(snapshot)?.revision)
 }
 
-/// Never 0, and the same for all copies of one state that go on at `revision`. It leaves out what
-/// members of one etcd differ in: how far they have compacted, the time that their leases have
-/// left, and the salts of passwords. A new password shows in the auth revision.
+/// Returns a non-zero digest that is equal for all copies of a state that continue at `revision`.
+/// It excludes data that differs between members of one etcd cluster: compaction progress,
+/// remaining lease TTLs and salted password hashes. A password change is covered by the auth
+/// revision.
 ///
-/// Members that different releases have restored compare these, so the algorithm never changes.
+/// The algorithm must never change, because members restored by different releases compare their
+/// digests.
 pub(super) fn digest(snapshot: &Snapshot, revision: Revision) -> Result<u64, Error> {
     let mut digest = Sha256::new();
     let mut add = |kind: u8, bytes: &[u8]| {

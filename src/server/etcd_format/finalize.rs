@@ -1,4 +1,5 @@
-//! Making a filled store the first state of a cluster: its members, log position and term.
+//! Finalizes a restored store as the initial state of a cluster: sets its members, log position and
+//! term.
 
 use bytes::Bytes;
 
@@ -23,7 +24,8 @@ use base::{
     types::{ClusterId, LogId, Revision, SubRevision},
 };
 
-/// What a store has about its members, what they have agreed on, and whom they are connected to.
+/// Tables and meta keys that belong to the old cluster: its members, cluster-wide settings and
+/// migrations.
 const OF_OLD_CLUSTER: ([Table; 4], [MetaKey; 7]) = (
     [Table::Members, Table::RemovedMembers, Table::MemberLabels, Table::Connections],
     [
@@ -37,8 +39,8 @@ const OF_OLD_CLUSTER: ([Table; 4], [MetaKey; 7]) = (
     ],
 );
 
-/// How far to raise the revision, so that clients never see it fall. Everything before it is then
-/// compacted.
+/// Amount to add to the revision, so that clients never see it decrease. All earlier revisions are
+/// marked compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bump(pub u64);
 
@@ -47,38 +49,38 @@ pub struct Bump(pub u64);
 pub struct Restored {
     pub cluster: ClusterId,
     pub members: Vec<Member>,
-    /// The same members, as the Raft layer writes them.
+    /// The same members, encoded by the Raft layer.
     pub membership: Bytes,
     pub origin: Origin,
 }
 
-/// How a cluster is related to the one whose data it gets.
+/// The relation of the cluster to the one that its data comes from.
 #[derive(Clone, Debug)]
 pub enum Origin {
-    /// A new cluster, each member of which is restored by itself.
+    /// A new cluster whose members are restored independently.
     Restore {
-        /// The time of the restore, in milliseconds since 1970; the term starts there at least.
-        /// The same flags give the same cluster id, under which the old cluster, or an earlier
-        /// restore, may have had any number of elections, but less than one a millisecond.
+        /// Unix time of the restore in milliseconds, used as the minimum term. The same flags
+        /// produce the same cluster ID, under which the old cluster or an earlier restore may have
+        /// held any number of elections, but fewer than one per millisecond.
         unix_ms: u64,
     },
-    /// The same cluster goes on, with its term and its members' alarms. One member imports.
+    /// The same cluster continues, with its term and alarms. Only one member imports the data.
     Adoption {
-        /// Ids of the members that it has removed.
+        /// IDs of removed members.
         removed: Vec<u64>,
     },
 }
 
-/// What a restore has made.
+/// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settled {
     pub revision: Revision,
-    /// Alarms that were active in the source and are not here.
+    /// Alarms that were active in the source and were not restored.
     pub dropped: Vec<Alarm>,
 }
 
 impl Settled {
-    /// A sentence for each alarm that was dropped.
+    /// Returns a warning for each dropped alarm.
     pub fn warnings(&self) -> impl Iterator<Item = String> + '_ {
         self.dropped.iter().map(|alarm| {
             let (kind, member) = (alarm.kind.name(), alarm.member);
@@ -87,8 +89,8 @@ impl Settled {
     }
 }
 
-/// Makes a store that another cluster has filled the first state of a new one. What clients have
-/// stored stays, and so do users and budgets.
+/// Turns another cluster's store into the initial state of a new cluster. Client data, users and
+/// rate limits are kept.
 pub fn rehouse(
     storage: &Storage,
     bump: Option<Bump>,
@@ -110,7 +112,7 @@ pub fn rehouse(
     settle(storage, term.max(table::least_term(&snapshot)?), bump, restored)
 }
 
-/// Adds the cluster to a store whose source had reached `term`, and makes all durable.
+/// Writes the cluster metadata to a store whose source had reached `term`, and flushes it.
 pub(super) fn settle(
     storage: &Storage,
     term: u64,
@@ -149,9 +151,9 @@ pub(super) fn settle(
         alarms.deactivate(&mut batch, *alarm);
     }
     table::put_least_term(&mut batch, term);
-    // Every member of the new cluster starts there, and none has the entry, so one that is added
-    // later is sent the state. Members with different data have different `node`s, by which they
-    // refuse each other; 0 agrees with any. The term stays out of it, since theirs may differ.
+    // All members start at this position and no log holds the entry, so a member added later
+    // receives a snapshot. `node` is the state digest, so members with different data reject each
+    // other; 0 matches any. The term is excluded because it may differ between members.
     let position = LogId { term: 0, node, index: 1 };
     batch.put_applied(position);
     batch.put_membership(position, &restored.membership);
@@ -160,14 +162,14 @@ pub(super) fn settle(
     Ok(Settled { revision, dropped })
 }
 
-/// Raises the revision as etcd does, with an empty row, so that HashKV matches etcd's.
+/// Bumps the revision by writing an empty row, as etcd does, so that HashKV matches.
 fn raise(batch: &mut Batch<'_>, latest: Revision, bump: Bump) -> Result<Revision, Error> {
     let raised = i64::try_from(bump.0).ok().and_then(|by| latest.get().checked_add(by));
     let raised = raised.filter(|raised| *raised < i64::MAX).and_then(Revision::from_wire);
     let raised = raised.ok_or_else(|| row(names::KEY, "the revision is too large".to_owned()))?;
     let at = SubRevision { main: raised, sub: 0 };
     transfer::put(batch, Stored { at, tombstone: false, message: &[] })
-        .expect("a message without fields decodes");
+        .expect("an empty message decodes");
     transfer::put_head(batch, Head { revision: raised, floor: Some(raised) }, false);
     Ok(raised)
 }

@@ -1,4 +1,5 @@
-//! Shows what a saved file holds, without a store.
+//! Computes the status and HashKV of a snapshot file without restoring it. The results match
+//! etcdutl's.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,20 +13,20 @@ use base::{
     types::{Revision, SubRevision},
 };
 
-/// As `etcdutl snapshot status` shows it.
+/// The result of `etcdutl snapshot status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// CRC32C of the names of all buckets, each followed by its rows.
+    /// CRC32C over each bucket's name and rows.
     pub hash: u32,
     pub revision: i64,
-    /// Keys that exist at the newest revision.
+    /// Number of keys at the latest revision.
     pub total_keys: usize,
     pub total_bytes: u64,
     /// Empty before etcd 3.6.
     pub version: String,
 }
 
-/// Reads the whole file. `progress` gets the bytes read so far, and how many there are.
+/// Computes the status by reading the whole file. `progress` receives the bytes read and the total.
 pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result<Status, Error> {
     let mut status = Status { total_bytes: database.size(), ..Status::default() };
     let mut read = 0;
@@ -58,10 +59,10 @@ pub fn status(database: &Database, progress: &mut dyn FnMut(u64, u64)) -> Result
     Ok(status)
 }
 
-/// HashKV of the file as etcd computes it; `revision` 0 stands for the newest.
+/// Computes HashKV as etcd does. A `revision` of 0 means the latest.
 ///
 /// # Errors
-/// The revision is compacted, or does not exist yet.
+/// Fails if the revision is compacted or in the future.
 pub fn hash_kv(database: &Database, revision: i64) -> Result<HashKv, Error> {
     use crate::mvcc::Error::{Compacted, FutureRevision};
     let (floor, _) = super::load::floor(database)?;
@@ -83,8 +84,9 @@ pub fn hash_kv(database: &Database, revision: i64) -> Result<HashKv, Error> {
         if found.main > at {
             break;
         }
-        // At or below the floor, only current versions count, or all that is left if there are
-        // none. A deletion exactly at the floor does not count: older releases have removed it.
+        // At or below the compact revision, only live versions are hashed, or all remaining rows if
+        // none is live. A tombstone exactly at the compact revision is skipped, because older etcd
+        // releases removed it.
         let is_below = floor.is_some_and(|floor| found.main <= floor);
         let is_dropped = is_below && !current.is_empty() && !current.contains(&found);
         let is_deletion_at_floor = tombstone && Some(found.main) == floor;
@@ -106,7 +108,7 @@ fn newest(database: &Database) -> Result<Option<Revision>, Error> {
     Ok(newest)
 }
 
-/// The version of each key that exists at a revision.
+/// Returns the version of every key that exists at `rev`.
 fn current(database: &Database, at: Revision) -> Result<HashSet<SubRevision>, Error> {
     let mut versions: HashMap<Vec<u8>, SubRevision> = HashMap::new();
     if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {

@@ -1,4 +1,4 @@
-//! The buckets of an etcd file as tables.
+//! Imports the buckets of an etcd bbolt file into the store's tables.
 
 use std::{collections::BTreeSet, fs::File, path::Path};
 
@@ -22,22 +22,22 @@ use base::{
     types::{LeaseId, MemberId, Revision},
 };
 
-/// Bytes of rows that are written in one batch.
+/// Bytes of rows per write batch.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Attached keys that are written in one batch.
+/// Lease attachments per write batch.
 const BATCH_ATTACHMENTS: usize = 10_000;
 
-/// Where a state comes from.
+/// The source of a restore.
 #[derive(Clone, Copy, Debug)]
 pub enum Source<'a> {
-    /// A saved file.
+    /// A snapshot file.
     File(&'a Path),
-    /// What etcd left behind.
+    /// An etcd data directory.
     DataDir(&'a LeftBehind),
 }
 
-/// Fills an empty store. `progress` gets the bytes of the file read so far, and how many there are.
+/// Restores `source` into an empty store. `progress` receives the bytes read and the total.
 pub fn restore(
     source: Source<'_>,
     storage: &Storage,
@@ -73,7 +73,7 @@ pub(super) fn fill(
     replay::replay(&mut StateMachine::open(storage.clone())?, entries)
 }
 
-/// Reads all that [`fill`] would, and keeps nothing.
+/// Validates everything that [`import`] would read from the file, without storing it.
 pub(super) fn check(database: &Database) -> Result<(), Error> {
     floor(database)?;
     if let Some(mut rows) = database.bucket(names::KEY.as_bytes())? {
@@ -87,14 +87,14 @@ pub(super) fn check(database: &Database) -> Result<(), Error> {
     small_buckets(database, &mut storage.snapshot().batch()).map(drop)
 }
 
-/// A number in the bucket `meta`; 0 if it is not there.
+/// Reads an integer from the `meta` bucket; 0 if it is absent.
 pub(super) fn meta_number(database: &Database, name: &str) -> Result<u64, Error> {
     let meta = database.small_bucket(names::META)?;
     let bytes = meta.get(name.as_bytes()).map_or(&[0; 8][..], Vec::as_slice).try_into();
     bytes.map(u64::from_be_bytes).map_err(|_| row(names::META, format!("{name} is not a number")))
 }
 
-/// Takes over everything that does not belong to the old cluster.
+/// Loads everything except the old cluster's identity and membership.
 fn load(
     database: &Database,
     storage: &Storage,
@@ -112,10 +112,10 @@ fn load(
     attach(storage, head, &leases)
 }
 
-/// Leases, alarms, users and roles. Returns the ids of the leases.
+/// Loads leases, alarms, users and roles. Returns the lease IDs.
 fn small_buckets(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId>, Error> {
     let leases = leases(database, batch)?;
-    // Also for a restore: they decide which entries of the log are refused.
+    // A restore drops the alarms later, but they determine which WAL entries are rejected.
     alarms(database, batch)?;
     if let Some(state) = auth_state(database)? {
         state.put(batch);
@@ -125,12 +125,12 @@ fn small_buckets(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<
     Ok(leases)
 }
 
-/// The compaction floor, and whether etcd had removed everything below it.
+/// Returns the compact revision, and whether etcd had finished that compaction.
 pub(super) fn floor(database: &Database) -> Result<(Option<Revision>, bool), Error> {
     let meta = database.small_bucket(names::META)?;
     let revision = |name: &str| match meta.get(name.as_bytes()) {
         None => Ok(None),
-        // Revision 0 is not a valid revision, but the floor can be there.
+        // 0 is not a valid revision, but it is a valid compact revision.
         Some(key) if key.starts_with(&[0; 8]) => Ok(Some(Revision::BEFORE_ALL)),
         Some(key) => match parse_etcd_key(key) {
             Some((at, _)) => Ok(Some(at.main)),
@@ -142,7 +142,7 @@ pub(super) fn floor(database: &Database) -> Result<(Option<Revision>, bool), Err
     Ok((floor, floor == finished))
 }
 
-/// The newest revision that has a row.
+/// Loads the `key` bucket and returns its highest revision.
 fn keys(
     database: &Database,
     storage: &Storage,
@@ -186,7 +186,7 @@ fn leases(database: &Database, batch: &mut Batch<'_>) -> Result<BTreeSet<LeaseId
     Ok(ids)
 }
 
-/// Attaches keys to their leases, which follows from the keys.
+/// Rebuilds the lease attachments from the live keys.
 fn attach(storage: &Storage, head: Head, leases: &BTreeSet<LeaseId>) -> Result<(), Error> {
     let snapshot = storage.snapshot();
     let mut live = Live::over_all(&snapshot, head.revision)?;
@@ -214,7 +214,7 @@ fn alarms(database: &Database, batch: &mut Batch<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// `None` if the file says nothing of it.
+/// Returns the auth state, or `None` if the file has none.
 pub(super) fn auth_state(database: &Database) -> Result<Option<auth::table::State>, Error> {
     let rows = database.small_bucket(names::AUTH)?;
     let Some(revision) = rows.get(names::AUTH_REVISION.as_bytes()) else { return Ok(None) };
@@ -225,7 +225,7 @@ pub(super) fn auth_state(database: &Database) -> Result<Option<auth::table::Stat
     Ok(Some(auth::table::State { enabled, revision }))
 }
 
-/// Copies a bucket that has the same rows as a table.
+/// Copies a bucket whose row format is the same as the table's.
 fn same_rows(
     database: &Database,
     batch: &mut Batch<'_>,

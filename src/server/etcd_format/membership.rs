@@ -1,9 +1,10 @@
-//! Which member of which cluster an etcd was, and how far its log goes.
+//! Recovers the member ID, cluster ID, member list and last log position from an etcd data
+//! directory.
 //!
-//! Up to 3.5 etcd takes its members from the v2 store in Raft's snapshot and the log after that
-//! (`v2_store.rs`). It writes the bucket `members` too, but a promotion may be missing there, and
-//! members from before a restore may be left. From 3.6 on it takes them from that bucket. The log
-//! also holds the changes that etcd has refused, so each is checked again (`list.rs`).
+//! Up to 3.5, etcd loads its members from the v2 store in the Raft snapshot and the WAL entries
+//! after it (`v2_store.rs`). It also writes the `members` bucket, but that may miss a promotion or
+//! retain members from before a restore. From 3.6 on, the bucket is authoritative. The WAL also
+//! holds changes that etcd rejected, so each change is validated again (`list.rs`).
 
 mod list;
 mod v2_store;
@@ -31,36 +32,37 @@ use base::{
     types::{ClusterId, Identity, MemberId, Version},
 };
 
-/// The first release that takes its members from the bucket, and allows more than one learner.
+/// The first release that loads its members from the bucket and allows more than one learner.
 const BY_BUCKET: Version = Version { major: 3, minor: 6 };
 
-/// What a data directory of etcd says of its cluster.
+/// The cluster membership recorded in an etcd data directory.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Membership {
     pub identity: Identity,
-    /// By id, and without client URLs: members tell those when they start.
+    /// Sorted by ID. Client URLs are omitted because members publish them at startup.
     pub members: Vec<Member>,
-    /// Ids of the members that were removed.
+    /// IDs of removed members.
     pub removed: Vec<u64>,
     /// Term and index of the last entry.
     pub last: (u64, u64),
-    /// Whether its release refuses snapshots of this one, unless a downgrade is enabled.
+    /// Whether this etcd release rejects Orrery's snapshots unless a downgrade is enabled first.
     pub needs_downgrade: bool,
     /// Whether clients have written to the v2 store.
     pub has_v2_keys: bool,
 }
 
 impl LeftBehind {
-    /// Reads the whole log that is needed, so what is damaged in it shows here. `max_learners` is
-    /// etcd's `--max-learners`.
+    /// Reads the membership. This reads all of the required WAL, so it also detects corruption
+    /// there. `max_learners` is etcd's `--max-learners`.
     ///
     /// # Errors
-    /// Also if the member was removed, or it is in doubt which members vote.
+    /// Fails if the files are unreadable, the member was removed, or the set of voters is
+    /// ambiguous.
     pub fn membership(&self, max_learners: u64) -> Result<Membership, Error> {
         let opened = self.open()?;
         let gap = |what: &str| Error::Gap { path: self.wal.clone(), what: what.to_owned() };
         let ids = Metadata::decode(opened.wal.metadata).ok().filter(|ids| ids.member_id != 0);
-        let ids = ids.ok_or_else(|| gap("does not say whose it is"))?;
+        let ids = ids.ok_or_else(|| gap("has no member ID"))?;
         let cluster = opened.database.small_bucket(names::CLUSTER)?;
         let version = cluster.get(names::CLUSTER_VERSION.as_bytes());
         let version = version.and_then(|it| Version::parse(str::from_utf8(it).ok()?));
@@ -82,7 +84,7 @@ impl LeftBehind {
         }
         list.reconcile(&start.voters, &possible_voters(&start)?)?;
         if !list.members.contains_key(&ids.member_id) {
-            return Err(gap("is of a member that its cluster does not have"));
+            return Err(gap("belongs to a member that is not in its cluster"));
         }
         Ok(Membership {
             identity: Identity {
@@ -98,7 +100,7 @@ impl LeftBehind {
     }
 }
 
-/// The members according to the bbolt file.
+/// Reads the member list from the bbolt file.
 fn bucket(database: &Database) -> Result<List, Error> {
     let mut list = List::default();
     for row in database.small_bucket(names::MEMBERS)?.values() {
@@ -111,7 +113,8 @@ fn bucket(database: &Database) -> Result<List, Error> {
     Ok(list)
 }
 
-/// Every member that Raft may count: the snapshot's voters, and those that the log proposes.
+/// Returns every member that Raft may count as a voter: those of the snapshot, and those proposed
+/// in the WAL.
 fn possible_voters(start: &Start) -> Result<BTreeSet<u64>, Error> {
     let mut voters: BTreeSet<u64> = start.voters.iter().copied().collect();
     for entry in start.entries.iter().filter(|entry| entry.r#type != NORMAL) {

@@ -1,6 +1,6 @@
-//! The snapshot from which etcd's Raft would start, and the log after it.
+//! Finds the Raft snapshot that etcd would start from, and the WAL entries after it.
 //!
-//! Files `<term>-<index>.snap` (hex) hold Raft's voters and the v2 store, but no keys.
+//! Files named `<term>-<index>.snap` (in hex) hold Raft's voters and the v2 store, but no v3 keys.
 
 use std::{fs, path::Path};
 
@@ -10,10 +10,11 @@ use prost::Message;
 use super::{Error, LeftBehind, wal};
 use base::proto::etcddisk::{Entry, RaftSnapshot, SnapshotFile};
 
-/// Without a snapshot all is empty, and the entries are those of the whole log.
+/// A Raft snapshot and the entries after it. Without a snapshot, `entries` is the whole WAL and the
+/// other fields are empty.
 #[derive(Debug, Default)]
 pub(super) struct Start {
-    /// Of the last entry that the snapshot includes.
+    /// Index of the last entry included in the snapshot.
     pub(super) index: u64,
     pub(super) voters: Vec<u64>,
     /// The v2 store in JSON.
@@ -21,7 +22,7 @@ pub(super) struct Start {
     pub(super) entries: Vec<Entry>,
 }
 
-/// As in etcd, that is the newest file that is intact, and that the log has recorded and committed.
+/// Loads the newest intact snapshot that the WAL records as committed, as etcd does.
 pub(super) fn start(left: &LeftBehind) -> Result<Start, Error> {
     let failed = |error| Error::File { path: left.snap.clone(), error };
     let mut paths = Vec::new();
@@ -40,7 +41,7 @@ pub(super) fn start(left: &LeftBehind) -> Result<Start, Error> {
     Ok(Start { entries: wal::read(&left.wal, 0)?.entries, ..Start::default() })
 }
 
-/// `None` if the file is damaged.
+/// Reads a snapshot file. Returns `None` if it is corrupt.
 fn read(path: &Path) -> Result<Option<Start>, Error> {
     let bytes = fs::read(path).map_err(|error| Error::File { path: path.to_owned(), error })?;
     Ok(decode(bytes.into()))

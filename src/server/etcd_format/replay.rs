@@ -1,4 +1,4 @@
-//! Entries of etcd's log as commands.
+//! Replays etcd WAL entries as state machine commands.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use prost::Message;
@@ -18,26 +18,26 @@ use base::{
     types::LogId,
 };
 
-/// The least time to live at etcd's default election timeout. etcd raises shorter ones when it
-/// applies them, by its own settings, which are not in the log.
+/// Minimum lease TTL at etcd's default election timeout. etcd raises shorter TTLs at apply time
+/// according to its flags, which the WAL does not record.
 const TTL_MIN_SECS: i64 = 2;
 
-/// Entries that are applied in one batch.
+/// Entries applied per batch.
 const ENTRIES_AT_ONCE: usize = 100;
 
 /// etcd's default `--bcrypt-cost`.
 const BCRYPT_COST: u32 = 10;
 
-/// The type of entries that hold requests.
+/// Raft's `EntryNormal` entry type.
 pub(super) const NORMAL: i32 = 0;
 
-/// Applies entries of etcd's log. What etcd refused is refused here too, and changes nothing.
+/// Applies etcd WAL entries. Requests that etcd rejected are rejected here too, and have no effect.
 pub(super) fn replay(machine: &mut StateMachine, entries: &[Entry]) -> Result<(), Error> {
     for entries in entries.chunks(ENTRIES_AT_ONCE) {
         let decoded = entries.iter().map(decode).collect::<Result<_, Error>>()?;
         for (entry, applied) in entries.iter().zip(machine.apply(decoded)?) {
-            // etcd applies whatever it has let into its log. Its checks overlook some transactions
-            // that change a key twice, and a state without them would be a different one.
+            // etcd's validation misses some transactions that modify a key twice, and it applies
+            // them anyway. Skipping one would produce a different state, so fail instead.
             if let Err(Rejection::Malformed(what)) = applied.reply {
                 return Err(Error::Entry { index: entry.index, what: what.to_owned() });
             }
@@ -46,11 +46,11 @@ pub(super) fn replay(machine: &mut StateMachine, entries: &[Entry]) -> Result<()
     Ok(())
 }
 
-/// Whether only [`replay`] can tell that these entries are accepted: a transaction among them might
-/// change a key twice, depending on its comparisons.
+/// Returns whether validating the entries requires a full [`replay`]: depending on its compares, a
+/// transaction among them might modify a key twice.
 ///
 /// # Errors
-/// An entry can't be read.
+/// Fails if an entry cannot be decoded.
 pub(super) fn depends_on_state(entries: &[Entry]) -> Result<bool, Error> {
     let is_compound = |branch: &[RequestOp]| {
         branch.len() > 1
@@ -65,8 +65,8 @@ pub(super) fn depends_on_state(entries: &[Entry]) -> Result<bool, Error> {
     Ok(depends)
 }
 
-/// etcd 3.4 has passwords in its log as they were given, and hashes them when it applies them. The
-/// salt follows from the entry, so that members that are restored separately agree.
+/// Hashes a plaintext password, which etcd 3.4 writes to its WAL and hashes at apply time. The salt
+/// derives from the entry, so that separately restored members agree.
 fn hash_password(command: &mut Command, entry: &Entry) -> Result<(), Error> {
     let (password, hashed) = match &mut command.operation {
         Some(Operation::UserAdd(add)) => (&mut add.password, &mut add.hashed_password),
@@ -76,7 +76,8 @@ fn hash_password(command: &mut Command, entry: &Entry) -> Result<(), Error> {
         _ => return Ok(()),
     };
     if hashed.is_empty() && !password.is_empty() {
-        // Not from the password, which the salt would give away. A request's id is unique.
+        // Derive the salt from the unique request ID. Deriving it from the password would leak the
+        // password.
         let request = InternalRaftRequest::decode(entry.data.clone()).unwrap_or_default();
         let digest = Sha256::digest(request.header.unwrap_or_default().id.to_be_bytes());
         let salt = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
@@ -96,15 +97,15 @@ fn decode(entry: &Entry) -> Result<state_machine::Entry, Error> {
     Ok(state_machine::Entry { id, payload: command.map_or(Payload::Blank, Payload::Command) })
 }
 
-/// `None` for entries that leave no trace in the state. These include changes of membership,
-/// which `membership.rs` reads.
+/// Converts an entry to a command. Returns `None` for entries that do not affect the state,
+/// including membership changes, which `membership.rs` handles.
 fn command(entry: &Entry) -> Result<Option<Command>, Error> {
     if entry.r#type != NORMAL || entry.data.is_empty() {
         return Ok(None);
     }
     let request = match InternalRaftRequest::decode(entry.data.clone()) {
         Ok(request) => request,
-        // A request of etcd's version 2, in which 3.5 and older keep notes on their members.
+        // A v2 request, which etcd 3.5 and older use for member attributes.
         Err(_) if is_version_2(&entry.data) => return Ok(None),
         Err(error) => {
             return Err(Error::Entry { index: entry.index, what: error.to_string() });
@@ -121,7 +122,7 @@ fn command(entry: &Entry) -> Result<Option<Command>, Error> {
     Ok(operation(request).map(command))
 }
 
-/// A request of version 2 has its number first, then its method and a path that begins with `/`.
+/// Recognizes a v2 request by its first fields: an ID, a method, and a path that starts with `/`.
 fn is_version_2(mut data: &[u8]) -> bool {
     const METHOD: u8 = 2 << 3 | 2;
     const PATH: u8 = 3 << 3 | 2;
@@ -141,7 +142,7 @@ fn is_version_2(mut data: &[u8]) -> bool {
     is(METHOD, |method| method.is_ascii()) && is(PATH, |path| path.starts_with(b"/"))
 }
 
-/// Checks the fields of a request in the same order as etcd.
+/// Extracts the operation, testing the fields in the same order as etcd.
 fn operation(request: InternalRaftRequest) -> Option<Operation> {
     let InternalRaftRequest {
         put,
@@ -170,7 +171,7 @@ fn operation(request: InternalRaftRequest) -> Option<Operation> {
         return request.lease_grant.map(raised).map(Operation::LeaseGrant);
     }
     if lease_revoke.is_some() {
-        // No lease has the id 0, so etcd finds none.
+        // No lease has ID 0, so revoking it is a no-op in etcd.
         return request.lease_revoke.filter(|it| it.id != 0).map(Operation::LeaseRevoke);
     }
     if lease_checkpoint.is_some() {
@@ -186,7 +187,7 @@ fn raised(request: LeaseGrantRequest) -> LeaseGrantRequest {
     LeaseGrantRequest { ttl: request.ttl.max(TTL_MIN_SECS), ..request }
 }
 
-/// Asking for alarms changes none.
+/// Converts an alarm request. `GET` does not modify the state.
 fn of_alarm(request: &AlarmRequest) -> Option<Operation> {
     match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Activate | AlarmAction::Deactivate) => Some(Operation::Alarm(*request)),
@@ -194,8 +195,8 @@ fn of_alarm(request: &AlarmRequest) -> Option<Operation> {
     }
 }
 
-/// Changes to users and roles, and to whether authentication is enabled. Reads, logins, and
-/// requests about the cluster's version and members leave no trace.
+/// Converts changes to users, roles and the auth switch. Reads, logins, and cluster version and
+/// member requests do not modify the state.
 fn of_auth(request: InternalRaftRequest) -> Option<Operation> {
     let changes = [
         request.auth_enable.map(Operation::AuthEnable),
@@ -213,7 +214,7 @@ fn of_auth(request: InternalRaftRequest) -> Option<Operation> {
     changes.into_iter().flatten().next()
 }
 
-/// etcd checks these before they are in its log, and never again.
+/// Returns whether etcd authorizes the operation only before proposing it, and not at apply time.
 fn is_judged_before(operation: &Operation) -> bool {
     matches!(operation, Operation::Compact(_) | Operation::LeaseGrant(_))
 }

@@ -1,4 +1,4 @@
-//! The tables as etcd's buckets.
+//! Exports the store's tables as the buckets of an etcd bbolt file.
 
 use std::{
     fs::File,
@@ -32,16 +32,16 @@ use base::{
 /// The rows of a small bucket.
 type Small = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// It refuses a file of a later release, whereas the earlier ones don't look.
+/// etcd 3.6 rejects snapshots of a later version; earlier releases do not check.
 pub(super) const CHOOSY: Version = Version { major: 3, minor: 6 };
 
-/// Writes the state as an etcd file to `out`, which is empty. Returns the file's size, too.
+/// Writes the state as an etcd bbolt file to the empty `out`. Returns `out` and the file size.
 pub fn save<W: Write + Seek>(snapshot: &Snapshot, out: W) -> Result<(W, u64), Error> {
     write(snapshot, Members::read(snapshot)?, out)
 }
 
-/// Writes a whole snapshot, with its digest, that each etcd from 3.4 on restores. `out` is empty,
-/// and writes to `file`.
+/// Writes a snapshot with a trailing digest that any etcd from 3.4 on can restore. `out` must be
+/// empty and write to `file`.
 pub fn save_for_any(
     snapshot: &Snapshot,
     out: impl Write + Seek,
@@ -76,7 +76,7 @@ fn write<W: Write + Seek>(
     Ok(writer.finish()?)
 }
 
-/// Sorts the rows as bbolt does: by the bytes of their keys.
+/// Writes a bucket, sorting the rows bytewise by key as bbolt requires.
 fn put_small<W: Write + Seek>(
     writer: &mut Writer<W>,
     name: &str,
@@ -90,7 +90,7 @@ fn put_small<W: Write + Seek>(
     Ok(bucket.finish()?)
 }
 
-/// Copies a table that has the same rows as etcd's bucket.
+/// Copies a table whose row format is the same as the bucket's.
 fn put_table<W: Write + Seek>(
     writer: &mut Writer<W>,
     name: &str,
@@ -107,7 +107,7 @@ fn put_table<W: Write + Seek>(
     Ok(bucket.finish()?)
 }
 
-/// Writes what etcd would hold after compacting at the floor, so that HashKV is the same.
+/// Writes the rows that etcd would hold after finishing the compaction, so that HashKV matches.
 fn put_keys<W: Write + Seek>(writer: &mut Writer<W>, rows: &Snapshot) -> Result<(), Error> {
     let mut bucket = writer.bucket(names::KEY);
     let mut kept = Kept::of(rows)?;
@@ -129,13 +129,13 @@ fn leases(rows: &dyn Rows) -> Result<Small, Error> {
     Ok(lease::table::all(rows)?.into_iter().map(row).collect())
 }
 
-/// The alarm is in the key; there is no value.
+/// etcd encodes an alarm in the key and leaves the value empty.
 fn alarms(rows: &dyn Rows) -> Result<Small, Error> {
     let alarms = Alarms::read(rows)?.list(None);
     Ok(alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect())
 }
 
-/// Nothing if auth was never touched: etcd fills that in.
+/// Returns no rows if auth was never configured; etcd fills in the defaults.
 fn auth(rows: &dyn Rows) -> Result<Small, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::Auth.key())? else { return Ok(Small::new()) };
     let (enabled, revision) = row.split_first().ok_or_else(|| Table::Meta.corrupt("auth"))?;
@@ -145,7 +145,7 @@ fn auth(rows: &dyn Rows) -> Result<Small, Error> {
     ])
 }
 
-/// A downgrade that is under way is left out: a restored cluster is a new one.
+/// Omits any downgrade in progress, because a restore creates a new cluster.
 fn cluster(versions: Versions) -> Small {
     let row = |version: Version| (names::CLUSTER_VERSION.into(), version.to_string().into());
     versions.cluster.map(row).into_iter().collect()
@@ -182,7 +182,7 @@ fn meta(rows: &Snapshot, members: &Members) -> Result<Small, Error> {
     Ok(meta)
 }
 
-/// A member as etcd writes it in its bucket.
+/// A member in the format of etcd's `members` bucket.
 #[derive(Serialize)]
 struct MemberJson<'a> {
     id: u64,
@@ -205,11 +205,11 @@ impl MemberJson<'_> {
             name: &member.name,
             client_urls: &member.client_ur_ls,
         };
-        serde_json::to_vec(&json).expect("numbers and texts can be written")
+        serde_json::to_vec(&json).expect("member is serializable")
     }
 }
 
-/// The voters, as etcd writes them in its bucket.
+/// The Raft configuration in the format of etcd's `meta` bucket.
 #[derive(Serialize)]
 struct ConfState {
     voters: Vec<u64>,
@@ -225,6 +225,6 @@ impl ConfState {
             rows.map(|row| row.member.id).collect()
         };
         let state = ConfState { voters: ids(false), learners: ids(true), auto_leave: false };
-        serde_json::to_vec(&state).expect("numbers can be written")
+        serde_json::to_vec(&state).expect("conf state is serializable")
     }
 }

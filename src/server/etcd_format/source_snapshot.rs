@@ -1,8 +1,8 @@
-//! A source's snapshot as the parts that a standby lacks.
+//! Splits a source cluster's snapshot into the parts that a standby is missing.
 //!
-//! Those are the rows after the last revision that it has. If the source has compacted beyond that,
-//! the snapshot also lacks the deletions in between. For each key that is gone, a deletion is made
-//! up, below the new floor, where nobody can read it.
+//! These are the rows after the standby's last revision. If the source has compacted past that
+//! revision, the snapshot lacks the deletions in between. A tombstone is then synthesized for each
+//! deleted key, below the new compact revision, where clients cannot read it.
 
 mod overlap;
 
@@ -31,23 +31,23 @@ use base::{
     types::Revision,
 };
 
-/// Bytes of rows in a part, and one row more.
+/// Target size of a part, which may be exceeded by one row.
 const PART_BYTES: usize = 1 << 20;
 
-/// Deletions that are made up get the attempt in the upper bits of their sub-revision, so that they
-/// meet neither the source's rows nor those of another attempt.
+/// Synthesized tombstones carry the attempt number in the upper bits of their sub-revision, so that
+/// they collide with neither the source's rows nor those of another attempt.
 const ATTEMPT_SHIFT: u32 = 28;
 
-/// A snapshot file.
+/// A snapshot file received from the source cluster.
 pub struct Received {
     database: Database,
-    /// 0 if nothing was compacted.
+    /// The source's compact revision; 0 if it has never compacted.
     pub floor: i64,
-    /// Of the keys that are wanted.
+    /// Prefix of the keys to copy.
     prefix: String,
 }
 
-/// Gathers rows, and hands out full parts.
+/// Buffers rows and emits full parts.
 struct Parts<'a> {
     next: CopyPart,
     bytes: usize,
@@ -80,8 +80,9 @@ impl Received {
         })
     }
 
-    /// Gives `send` what a store lacks that has all revisions up to `complete`: one part at least,
-    /// and no more once it returns false. Returns the snapshot's revision.
+    /// Passes to `send` the rows missing from a store that has all revisions up to `complete`.
+    /// Sends at least one part, and stops reading once `send` returns false. Returns the snapshot's
+    /// revision.
     pub fn parts(
         &self,
         (ours, complete): (&Snapshot, Revision),
@@ -121,13 +122,13 @@ impl Received {
         Ok(self.prefix.is_empty() || key()?.starts_with(self.prefix.as_bytes()))
     }
 
-    /// Keys of ours whose deletion the source has forgotten.
+    /// Returns the local keys whose tombstones the source has compacted away.
     fn gone(&self, ours: &Snapshot, complete: Revision) -> Result<BTreeSet<Bytes>, Error> {
         let mut keys = BTreeSet::new();
         if self.floor <= complete.get() {
             return Ok(keys);
         }
-        // An earlier attempt may have stored some of the next revision.
+        // An earlier attempt may have stored part of the next revision.
         let mut live = Live::over_all(ours, complete.next())?;
         while live.step()?.is_some() {
             keys.insert(live.key()?);
@@ -142,7 +143,7 @@ impl Received {
         Ok(keys)
     }
 
-    /// Oldest first, for as long as `visit` returns true.
+    /// Visits the rows in revision order until `visit` returns false.
     fn each_row(
         &self,
         mut visit: impl FnMut(Stored<'_>) -> Result<bool, Error>,
@@ -164,7 +165,7 @@ impl Received {
 }
 
 impl Parts<'_> {
-    /// Whether more are wanted.
+    /// Adds a row and returns whether to continue.
     fn add(&mut self, row: CopiedRow) -> bool {
         self.bytes += row.encoded_len();
         self.next.rows.push(row);

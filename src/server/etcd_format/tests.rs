@@ -1,4 +1,4 @@
-//! What is saved is restored, and what is damaged is refused.
+//! Tests of snapshot round trips and of invalid snapshots.
 
 mod data_dir;
 
@@ -56,7 +56,7 @@ fn grant(id: i64, ttl: i64) -> Operation {
     Operation::LeaseGrant(LeaseGrantRequest { id, ttl })
 }
 
-/// A store to which these operations were applied.
+/// Returns a store with `operations` applied.
 fn store(operations: impl IntoIterator<Item = Operation>) -> Storage {
     let storage = Storage::open(Place::Memory).unwrap();
     let mut machine = StateMachine::open(storage.clone()).unwrap();
@@ -69,7 +69,8 @@ fn store(operations: impl IntoIterator<Item = Operation>) -> Storage {
     storage
 }
 
-/// Revisions 2 to 9: keys put, changed, deleted and attached, with a lease of a negative id.
+/// Operations for revisions 2 to 9: puts, updates, deletes and lease attachments, including a
+/// negative lease ID.
 fn history() -> Vec<Operation> {
     vec![
         grant(7, 100),
@@ -120,7 +121,6 @@ fn from_bytes(bytes: &[u8], bump: Option<Bump>) -> Result<Storage, Error> {
     restored(Source::File(&file(&folder, bytes)), bump)
 }
 
-/// All rows of a table.
 fn rows(snapshot: &Snapshot, table: Table) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut cursor = snapshot.cursor(table);
     cursor.seek(&[]).unwrap();
@@ -170,7 +170,7 @@ fn what_was_saved_is_restored() {
     expect_same(&empty, &from_bytes(&saved(&empty), None).unwrap());
 }
 
-/// However far the compaction has got, the file holds what it leaves.
+/// The snapshot is the same however far the compaction has progressed.
 #[test]
 fn a_compacted_history_is_saved_as_the_compaction_leaves_it() {
     for floor in [2, 5, 7, 9] {
@@ -266,7 +266,7 @@ fn the_term_starts_at_that_of_the_source_or_at_the_time_of_a_restore() {
     assert_eq!(term(&bytes, Origin::Adoption { removed: vec![] }), 3);
     assert_eq!(term(&bytes, Origin::Restore { unix_ms: 2 }), 3);
     assert_eq!(term(&bytes, Origin::Restore { unix_ms: 900 }), 900);
-    // Also if the restored cluster is saved before its first election.
+    // This also holds if the restored cluster is saved before its first election.
     let again = saved(&from_bytes(&bytes, None).unwrap());
     assert_eq!(term(&again, Origin::Restore { unix_ms: 2 }), 3);
 }
@@ -291,7 +291,7 @@ fn only_members_with_the_same_data_have_the_same_position() {
     assert_eq!(BTreeSet::from(different).len(), different.len());
     let later = settled(&saved(&store(history())), Origin::Restore { unix_ms: 900 }).1;
     assert_eq!(later.position().unwrap().applied, Some(different[0]));
-    // The rows below the floor are still there.
+    // This store still has its rows below the compact revision.
     let compacting = store(history().into_iter().chain([compact(5)]));
     rehouse(&compacting, None, &cluster()).unwrap();
     assert_eq!(position(&compacting), different[7]);
@@ -305,7 +305,7 @@ fn a_raised_revision_is_the_floor_and_no_key() {
     let raised = Revision::from_wire(9 + 1000);
     assert_eq!((Some(view.revision()), view.floor()), (raised, raised));
     compaction::finish(&again).unwrap();
-    // The raised revision is carried over as it is.
+    // The bumped revision survives another round trip.
     expect_same(&again, &from_bytes(&saved(&again), None).unwrap());
     let too_far = from_bytes(&saved(&storage), Some(Bump(u64::MAX))).unwrap_err();
     assert_eq!(too_far.to_string(), "bucket key: the revision is too large");

@@ -1,10 +1,10 @@
-//! etcd's log, read without changing it.
+//! Read-only parser for etcd's WAL. Hand-written because no library reads this format, and it must
+//! recover exactly the entries that etcd would.
 //!
-//! A log is files `<number>-<index of the first entry>.wal` (hex). A file is records, each preceded
-//! by its length (i64, little-endian): the low 56 bits are the bytes of the record, and if the
-//! number is negative, bits 56 to 58 are the bytes that pad it to a multiple of eight. A length of
-//! zero is the end. The checksum of a record (CRC32C) continues that of the record before; a
-//! special record at the start of a file says where it stands.
+//! A WAL consists of files named `<sequence>-<first index>.wal` (in hex). Each record is preceded
+//! by a little-endian i64: the low 56 bits are the record length and, if the value is negative,
+//! bits 56 to 58 are the length of the padding to a multiple of 8. A length of 0 marks the end.
+//! Record checksums are a rolling CRC32C, which a CRC record at the start of each file seeds.
 
 use std::{
     fs::{self, File},
@@ -18,19 +18,19 @@ use prost::Message;
 use super::Error;
 use base::proto::etcddisk::{Entry, HardState, Record, Snapshot};
 
-/// Disks write this much at once: in a torn record, a part of this size is zero.
+/// The unit of atomic disk writes. A torn record has at least one all-zero sector.
 const SECTOR_BYTES: u64 = 512;
 
-/// What a log holds after an index.
+/// The contents of a WAL after a given index.
 #[derive(Debug, Default)]
 pub(super) struct Wal {
-    /// Without a gap; the first follows the index.
+    /// Consecutive entries, starting right after that index.
     pub(super) entries: Vec<Entry>,
     /// The last entry known to be committed.
     pub(super) commit: u64,
     /// The highest term that the member has seen.
     pub(super) term: u64,
-    /// Indexes of the snapshots that the log mentions.
+    /// Indexes of the WAL's snapshot records.
     pub(super) snapshots: Vec<u64>,
     /// Term and index of the last entry, which may be in a snapshot.
     pub(super) last: (u64, u64),
@@ -38,7 +38,7 @@ pub(super) struct Wal {
     pub(super) metadata: Bytes,
 }
 
-/// A record's type.
+/// Record types.
 mod kind {
     pub(super) const METADATA: i64 = 1;
     pub(super) const ENTRY: i64 = 2;
@@ -47,12 +47,12 @@ mod kind {
     pub(super) const SNAPSHOT: i64 = 5;
 }
 
-/// Reads what the log holds after entry `after`.
+/// Reads the WAL in `dir`, keeping the entries after index `after`.
 pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
     let files = files(dir)?;
     let gap = |what: String| Error::Gap { path: dir.to_owned(), what };
-    // Files before the one with entry `after` can be skipped. That one is read even if the entry is
-    // its last, since the next may be empty, and then says nothing of where the log ends.
+    // Skip the files before the one that holds entry `after`. Read that file even if the entry is
+    // its last, because the next file may be empty and would not show where the log ends.
     let begins_by = |index: u64| files.iter().rposition(|file| file.index <= index);
     let Some(first) = begins_by(after).or_else(|| begins_by(after.saturating_add(1))) else {
         return Err(gap(format!("does not reach back to entry {}", after.saturating_add(1))));
@@ -60,7 +60,7 @@ pub(super) fn read(dir: &Path, after: u64) -> Result<Wal, Error> {
     let files = &files[first..];
     let has_gap = |pair: &&[LogFile]| pair[0].number.checked_add(1) != Some(pair[1].number);
     if let Some(pair) = files.windows(2).find(has_gap) {
-        return Err(gap(format!("lacks what comes before {}", pair[1].path.display())));
+        return Err(gap(format!("is missing a file before {}", pair[1].path.display())));
     }
     let mut wal = Wal::default();
     let mut checksum = 0;
@@ -94,7 +94,7 @@ impl Wal {
                 let entry = Entry::decode(record.data).map_err(bad)?;
                 self.last = (entry.term, entry.index);
                 let Some(place) = entry.index.checked_sub(after.saturating_add(1)) else {
-                    // It replaces all later entries, which an earlier leader has left.
+                    // This entry overwrites all later entries of an earlier leader.
                     self.entries.clear();
                     return Ok(());
                 };
@@ -103,7 +103,7 @@ impl Wal {
                     let what = format!("has no entry before {}", entry.index);
                     return Err(Error::Gap { path: dir.to_owned(), what });
                 }
-                // A later leader has replaced the entry here and all after it.
+                // A later leader may have overwritten the log from this index on.
                 self.entries.truncate(place);
                 self.entries.push(entry);
             }
@@ -114,10 +114,11 @@ impl Wal {
             kind::SNAPSHOT => {
                 let Snapshot { term, index } = Snapshot::decode(record.data).map_err(bad)?;
                 self.snapshots.push(index);
-                // One that was received and never installed counts for nothing.
+                // Ignore a snapshot that was received but never installed.
                 if index <= after {
                     self.last = self.last.max((term, index));
-                    // Entries of an earlier term can't follow it: it has replaced the log.
+                    // Entries of an earlier term cannot follow the snapshot, so it has replaced the
+                    // log.
                     if self.entries.first().is_some_and(|entry| entry.term < term) {
                         self.entries.clear();
                     }
@@ -125,7 +126,7 @@ impl Wal {
             }
             kind::METADATA => self.metadata = record.data,
             kind::CRC => {}
-            other => return Err(records.damaged(format!("a record of type {other}"))),
+            other => return Err(records.damaged(format!("unknown record type {other}"))),
         }
         Ok(())
     }
@@ -138,7 +139,7 @@ struct LogFile {
     index: u64,
 }
 
-/// The files of a log by their numbers; other files in the directory are ignored, as in etcd.
+/// Lists the WAL files in sequence order. Other files are ignored, as in etcd.
 fn files(dir: &Path) -> Result<Vec<LogFile>, Error> {
     let failed = |error| Error::File { path: dir.to_owned(), error };
     let mut files = Vec::new();
@@ -156,7 +157,7 @@ fn files(dir: &Path) -> Result<Vec<LogFile>, Error> {
     Ok(files)
 }
 
-/// The records of one file.
+/// Reads the records of one file.
 struct Records {
     path: PathBuf,
     file: BufReader<File>,
@@ -197,10 +198,10 @@ impl Records {
         let is_torn = self.has_empty_sector(&data);
         data.truncate(usize::try_from(bytes).unwrap_or(usize::MAX));
         let Ok(record) = Record::decode(data.as_slice()) else {
-            return if is_torn { self.torn("torn") } else { Err(self.damaged("no record".into())) };
+            return if is_torn { self.torn("torn") } else { Err(self.damaged("bad record".into())) };
         };
         if !self.verify(&record) {
-            let what = "the checksum is wrong";
+            let what = "checksum mismatch";
             return if is_torn { self.torn(what) } else { Err(self.damaged(what.into())) };
         }
         self.offset += 8 + bytes + filler;
@@ -218,8 +219,8 @@ impl Records {
         record.crc == self.checksum
     }
 
-    /// Whether a sector of the record, which the disk writes at once, is all zero: power was lost
-    /// before the record was acknowledged.
+    /// Returns whether the record has an all-zero sector, which means that power was lost before it
+    /// was acknowledged.
     fn has_empty_sector(&self, data: &[u8]) -> bool {
         let mut rest = data;
         let mut place = self.offset + 8;

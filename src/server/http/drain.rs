@@ -1,4 +1,4 @@
-//! Bodies of requests that are answered before they have been read.
+//! Drains request bodies that a handler did not read.
 
 use std::{
     future::poll_fn,
@@ -11,13 +11,13 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::{runtime::Handle, time::timeout};
 
-/// No more than this is read. No client sends that much to a page that does not want it.
+/// Maximum bytes to drain. No real client sends this much to an endpoint that ignores the body.
 const BYTES_MAX: usize = 64 << 20;
 
 const TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A body that is read to its end, whatever happens to the request: HTTP/2 resets a stream whose
-/// body is not read, and clients then miss the answer.
+/// A body that is drained when dropped. HTTP/2 resets a stream whose body is unread, and the client
+/// then misses the response.
 pub(super) struct ReadToEnd<B: Body<Data = Bytes> + Send + Unpin + 'static>(Option<B>);
 
 impl<B: Body<Data = Bytes> + Send + Unpin + 'static> ReadToEnd<B> {
@@ -49,7 +49,7 @@ impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Body for ReadToEnd<B> {
 impl<B: Body<Data = Bytes> + Send + Unpin + 'static> Drop for ReadToEnd<B> {
     fn drop(&mut self) {
         let unread = self.0.take().filter(|body| !body.is_end_stream());
-        // Without a runtime the process is ending.
+        // No runtime means that the process is exiting.
         if let (Some(body), Ok(runtime)) = (unread, Handle::try_current()) {
             runtime.spawn(timeout(TIME_MAX, read(body)));
         }
@@ -77,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    /// A body with this many parts, and how many of them have been read.
+    /// A body with a fixed number of chunks, and a counter of the chunks read.
     struct Parts(usize, Arc<AtomicUsize>);
 
     impl Body for Parts {

@@ -1,4 +1,4 @@
-//! An accepted socket, which keeps its place for as long as it is open.
+//! An accepted socket that holds a connection slot while it is open.
 
 use std::{
     io::{self, IoSlice},
@@ -11,18 +11,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::{authority::Requests, connection_limit::Place};
 
-/// The socket owns its place: a connection that becomes a WebSocket outlives the task that accepted
-/// it.
+/// The socket owns its slot because a connection upgraded to a WebSocket outlives the task that
+/// accepted it.
 pub(super) struct Held<S> {
     socket: S,
     ahead: Ahead,
     place: Arc<Place>,
 }
 
-/// What has been read from the socket and not yet by its reader.
+/// Bytes read from the socket but not yet returned to the reader.
 enum Ahead {
     Nothing,
-    /// Checked, but not yet read.
+    /// A peeked byte.
     Byte(u8),
     Requests(Box<Requests>),
 }
@@ -36,8 +36,8 @@ impl<S: AsyncRead + Unpin> Held<S> {
         &self.place
     }
 
-    /// The first byte that arrives, which can still be read. `None` if the other side closes the
-    /// connection without sending one.
+    /// Returns the first byte without consuming it, or `None` if the client closes the connection
+    /// before sending anything.
     pub(super) async fn first(&mut self) -> io::Result<Option<u8>> {
         let mut byte = [0];
         if self.socket.read(&mut byte).await? == 0 {
@@ -47,7 +47,7 @@ impl<S: AsyncRead + Unpin> Held<S> {
         Ok(Some(byte[0]))
     }
 
-    /// Removes invalid authorities from the requests that are read from it: see [`Requests`].
+    /// Strips invalid `:authority` headers from incoming requests. See [`Requests`].
     pub(super) fn with_authorities(mut self) -> Held<S> {
         let mut requests = Box::new(Requests::default());
         if let Ahead::Byte(byte) = self.ahead {
@@ -78,7 +78,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Held<S> {
                 while buffer.filled().len() == start {
                     ready!(socket.as_mut().poll_read(context, buffer))?;
                     if buffer.filled().len() == start {
-                        break; // the end of the connection
+                        break; // EOF
                     }
                     let unchanged = requests.filter(&buffer.filled()[start..]);
                     buffer.set_filled(start + unchanged);

@@ -1,4 +1,4 @@
-//! The pages of healthy members and of others.
+//! Tests of the health and version endpoints.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -10,7 +10,7 @@ use super::{
     *,
 };
 
-/// The pages of a member on which these checks fail.
+/// Returns the router of a member on which the given checks fail.
 fn pages_failing(failures: &[(Check, &str)]) -> Router {
     let failures: BTreeMap<String, String> = failures
         .iter()

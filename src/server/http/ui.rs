@@ -1,5 +1,5 @@
-//! `/ui`: one page that shows whether all is well, and one with the history of a key. They have no
-//! scripts, fetch nothing, and change nothing. While authentication is enabled they are for root.
+//! The web UI at `/ui`: a cluster overview and a key history page. Both are read-only, run no
+//! scripts and load no other resources. They require the root role while authentication is enabled.
 
 mod findings;
 mod history;
@@ -25,7 +25,7 @@ use crate::{
 };
 use base::proto::care::HistoryRequest;
 
-/// Nothing but the page's own style, whatever a key or a value says.
+/// Allows only the inline stylesheet, so that keys and values cannot inject active content.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'self'; frame-ancestors 'none'";
 
 pub(super) fn router(node: &Node) -> Router {
@@ -37,7 +37,7 @@ pub(super) fn router(node: &Node) -> Router {
     pages(router.with_state(node.clone()))
 }
 
-/// By a certificate or a token as in a call, or by the password that a browser asks for.
+/// Authenticates by client certificate or token, as for gRPC, or by HTTP Basic authentication.
 async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Response {
     let who = who_calls(request.headers(), request.extensions());
     let basic =
@@ -49,7 +49,7 @@ async fn for_root(State(node): State<Node>, request: Request, next: Next) -> Res
         Err(_) => {
             let refusal = text(
                 StatusCode::UNAUTHORIZED,
-                "This page is for users with the role root.\n".to_owned(),
+                "This page requires the root role.\n".to_owned(),
             );
             ([(header::WWW_AUTHENTICATE, r#"Basic realm="Orrery", charset="UTF-8""#)], refusal)
                 .into_response()
@@ -91,7 +91,7 @@ async fn history(
     Query(Asked { before }): Query<Asked>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    // A key need not be UTF-8, which `Query` would make of it.
+    // Parsed by hand because `Query` would coerce a binary key to UTF-8.
     let query = query.unwrap_or_default().replace('+', " ");
     let key = query.split('&').find_map(|pair| pair.strip_prefix("key=")).unwrap_or_default();
     let key: Vec<u8> = percent_encoding::percent_decode_str(key).collect();

@@ -1,4 +1,4 @@
-//! Metrics that etcd's dashboards query, about things that do not exist here: they stay at zero.
+//! Metrics that etcd dashboards query but that have no equivalent in Orrery. They are always 0.
 
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
@@ -7,7 +7,8 @@ use prometheus_client::{
 
 use base::telemetry::Histogram;
 
-/// For etcd's first store, which version 3.7 still counts, and its proxy, which is another process.
+/// Counters of the v2 store, which etcd 3.7 still exports, and of the gRPC proxy, which is a
+/// separate process.
 const COUNTERS: &[&str] = &[
     "etcd_debugging_store_expires",
     "etcd_debugging_store_watch_requests",
@@ -22,8 +23,8 @@ const GAUGES: &[&str] = &[
     "etcd_grpc_proxy_watchers_coalescing_total",
 ];
 
-/// For parts of a bbolt commit, separate snapshot files, and an index in memory; each with its
-/// first bound and the number of bounds.
+/// Histograms of bbolt commit phases, separate snapshot files and the in-memory index, as (name,
+/// first bucket bound, bucket count).
 const HISTOGRAMS: &[(&str, f64, i32)] = &[
     ("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", 0.001, 14),
     ("etcd_debugging_disk_backend_commit_spill_duration_seconds", 0.001, 14),
@@ -34,7 +35,7 @@ const HISTOGRAMS: &[(&str, f64, i32)] = &[
 ];
 
 pub(super) fn register(registry: &mut Registry) {
-    const HELP: &str = "Stays at zero: there is no such thing in this server";
+    const HELP: &str = "Always 0; exported for compatibility with etcd dashboards";
     for name in COUNTERS {
         registry.register(*name, HELP, Counter::<u64>::default());
     }

@@ -1,19 +1,19 @@
-//! What a flag is: its name, its kind, its place in the help.
+//! Flag metadata: name, value kind, default and help section.
 
-/// What setting a flag does.
+/// The level of support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Acts,
-    /// Accepted so that etcd's command lines work; a warning says that it has no effect.
+    /// Accepted for etcd compatibility, with a warning that it has no effect.
     Inert,
-    /// No longer in etcd, but still in scripts: accepted with a warning, and passed on to its
-    /// successor, if there is one.
+    /// Removed from etcd but still found in scripts. Accepted with a warning, and mapped to its
+    /// successor if it has one.
     Removed,
-    /// Only in files: no flag or variable sets it.
+    /// Available only in the config file.
     FileOnly,
 }
 
-/// Where `--help` lists a flag.
+/// A section of `--help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Section {
     Member,
@@ -33,14 +33,14 @@ pub(crate) struct Flag {
     pub(crate) name: &'static str,
     pub(crate) section: Section,
     pub(crate) kind: Kind,
-    /// As etcd prints it; `${name}.orrery` for the data directory.
+    /// The default as etcd prints it, except `${name}.orrery` for the data directory.
     pub(crate) default: &'static str,
     pub(crate) effect: Effect,
     pub(crate) help: &'static str,
 }
 
 impl Flag {
-    /// `ETCD_` and the name in capitals.
+    /// Returns the flag's `ETCD_*` environment variable.
     pub(crate) fn variable(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
@@ -62,36 +62,36 @@ pub(crate) const fn flag(
 pub(crate) enum Kind {
     Text,
     Bool,
-    /// A whole number from 0 on.
+    /// An unsigned 64-bit integer.
     Count,
-    /// A whole number from 0 on that fits 32 bits.
+    /// An unsigned 32-bit integer.
     Count32,
-    /// A whole number.
+    /// A signed 64-bit integer.
     Number,
-    /// As Go writes them: `300ms`, `1h30m`.
+    /// A Go duration, such as `300ms` or `1h30m`.
     Duration,
-    /// URLs separated by commas.
+    /// Comma-separated URLs.
     Urls,
-    /// URLs separated by commas, or `*`.
+    /// Comma-separated URLs, or `*`.
     Origins,
-    /// Words separated by commas; in a file, a list.
+    /// Comma-separated strings; a YAML sequence in the config file.
     List,
-    /// One of these words.
+    /// One of these values.
     Choice(&'static [&'static str]),
-    /// Words separated by commas, all of them from this list.
+    /// A comma-separated subset of these values.
     Choices(&'static [&'static str]),
-    /// Features to switch, `Name=true,Name=false`.
+    /// Feature gates, as `Name=true,Name=false`.
     Gates,
     /// The name of a region or a zone, or empty.
     Label,
-    /// What a member is for.
+    /// A member role.
     Role,
-    /// Needs no value and accepts any: flags that etcd itself ignores.
+    /// Any value or none, for flags that etcd itself ignores.
     Anything,
 }
 
 impl Kind {
-    /// Whether the flag without a value means true.
+    /// Returns whether the flag may be given without a value, meaning true.
     pub(crate) fn needs_no_value(self) -> bool {
         matches!(self, Kind::Bool | Kind::Anything)
     }

@@ -1,6 +1,6 @@
-//! Numbers and booleans, as Go's flag package reads them.
+//! Integer and boolean parsing, hand-written to match Go's `flag` package exactly.
 
-/// Go's message for a text that is not a value of its kind.
+/// Go's message for a malformed value.
 pub(crate) const SYNTAX: &str = "parse error";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,7 +19,8 @@ pub(crate) fn bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Decimal, or with a prefix `0x`, `0o`, `0b` or `0` (octal), with `_` between digits.
+/// Parses an unsigned integer: decimal, or prefixed with `0x`, `0o`, `0b` or `0` (octal). `_` may
+/// separate digits.
 pub(crate) fn count(text: &str) -> Result<u64, Wrong> {
     let (digits, radix) = match text.get(..2) {
         Some("0x" | "0X") => (&text[2..], 16),

@@ -1,4 +1,4 @@
-//! One fault after another.
+//! `orrery chaos drill`: injects a seeded sequence of faults.
 
 use std::time::Duration;
 
@@ -13,35 +13,35 @@ use super::{
 use crate::up::plan::Plan;
 use base::tool::client::duration;
 
-/// How much longer packets of a slow region take, each way.
+/// Latency that a `slow` fault adds in each direction.
 const SLOWER: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Drill {
-    /// How many faults.
+    /// Number of faults to inject.
     #[arg(long, default_value = "20")]
     faults: u32,
 
-    /// How long all must have been well before the next one.
+    /// How long the cluster must be stable before the next fault.
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "15s")]
     settle: Duration,
 
-    /// The same number gives the same faults.
+    /// Random seed. The same seed gives the same sequence of faults.
     #[arg(long, default_value = "1")]
     seed: u64,
 
-    /// Only these kinds.
+    /// Comma-separated fault kinds to cycle through [default: all except switch].
     #[arg(long, value_delimiter = ',')]
     kinds: Vec<Kind>,
 
-    /// Always hit the leader, or its region; `cut` takes any two.
+    /// Always target the leader or its region. `cut` still picks two random regions.
     #[arg(long)]
     leader: bool,
 }
 
 impl Drill {
-    /// Kinds take turns; half of the faults hit the leader, or all of them if asked to. Faults that
-    /// would leave no majority are left out.
+    /// Cycles through the fault kinds. Half of the faults target the leader, or all with
+    /// `--leader`. Faults that would lose quorum are skipped.
     pub(super) async fn run(
         &self,
         surgeon: &Surgeon<'_>,
@@ -56,7 +56,7 @@ impl Drill {
             }
             tokio::select! {
                 calm = surgeon.members.be_calm(self.settle) => {
-                    calm.context("the cluster does not recover")?;
+                    calm.context("the cluster did not recover")?;
                 }
                 _ = stop.recv() => break,
             }
@@ -65,9 +65,9 @@ impl Drill {
             let fault = match surgeon.plan(target).await {
                 Ok(fault) => fault,
                 Err(error) => {
-                    say(&format!("left out: {error:#}"));
+                    say(&format!("skipped: {error:#}"));
                     refused += 1;
-                    ensure!(refused < 10 * kinds.len(), "nothing can be broken here");
+                    ensure!(refused < 10 * kinds.len(), "no fault can be injected");
                     continue;
                 }
             };
@@ -116,7 +116,7 @@ impl Drill {
     }
 }
 
-/// Whether the leader is in the region.
+/// Returns whether the leader is in `region`.
 fn stands_with(plan: &Plan, region: &str, leader: &str) -> bool {
     plan.members.iter().any(|seat| seat.name == leader && seat.region == region)
 }

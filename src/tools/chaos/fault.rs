@@ -1,4 +1,4 @@
-//! What can be broken, and what that means for processes and the network.
+//! Fault types and their effects on processes and the network.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::{
     wan::fault::{Effect, Fault, Part, Ways},
 };
 
-/// What is asked for; names are resolved by [`Broken::of`].
+/// A requested fault. [`FaultPlan::resolve`] resolves its names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     Kill(String),
@@ -18,9 +18,9 @@ pub(super) enum Target {
     Isolate(String),
     IsolateMember(String),
     Slow(String, Duration),
-    /// From one region to another.
+    /// A one-way partition from the first region to the second.
     Cut(String, String),
-    /// The write region becomes another one, on purpose.
+    /// A planned failover to this region.
     Switch(String),
 }
 
@@ -35,7 +35,7 @@ pub(super) enum Kind {
     IsolateMember,
     Slow,
     Cut,
-    /// Breaks nothing, so that drills have it only if it is named.
+    /// A planned failover. Drills include it only if it is listed in --kinds.
     Switch,
 }
 
@@ -52,43 +52,43 @@ impl Kind {
     ];
 }
 
-/// Stands for the member that leads, or for its region.
+/// Placeholder for the current leader, or for its region or zone.
 pub(super) const LEADER: &str = "leader";
 
 /// A fault with all names resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Broken {
-    /// For people and the journal: "member killed".
+    /// Description for the output and the journal, such as "member killed".
     pub(super) what: &'static str,
     pub(super) target: String,
-    /// Processes that are killed, and started again.
+    /// Processes to kill and later restart.
     pub(super) killed: Vec<String>,
-    /// Members whose processes are stopped, and continued.
+    /// Members to suspend and later resume.
     pub(super) paused: Vec<String>,
     pub(super) network: Vec<Fault>,
-    /// Becomes the write region, and stays it.
+    /// The new write region, which is not reverted.
     pub(super) switched_to: Option<String>,
-    /// Members that cannot take part meanwhile.
+    /// Members that are unavailable during the fault.
     pub(super) unable: Vec<String>,
-    /// Regions whose own clients cannot expect strong reads and writes meanwhile.
+    /// Regions whose clients cannot expect strong reads or writes during the fault.
     pub(super) lost_regions: Vec<String>,
 }
 
-/// A name that the cluster does not have.
+/// An invalid fault target.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unknown {
-    #[error("no member {name:?}: there are {all}")]
+    #[error("no member {name:?}: expected one of {all}")]
     Member { name: String, all: String },
-    #[error("no region {name:?}: there are {all}")]
+    #[error("no region {name:?}: expected one of {all}")]
     Region { name: String, all: String },
     #[error("no zone {name:?}: expected REGION/ZONE, one of {all}")]
     Zone { name: String, all: String },
-    #[error("from {0} to itself nothing can be cut")]
+    #[error("cannot cut {0} from itself")]
     Itself(String),
 }
 
 impl Broken {
-    /// `leader` is the member that leads.
+    /// Resolves `target`, given the name of the current leader.
     pub(super) fn of(target: &Target, plan: &Plan, leader: &str) -> Result<Broken, Unknown> {
         let cluster = Cluster { plan, leader };
         Ok(match target {
@@ -226,7 +226,7 @@ impl Cluster<'_> {
         seats.map(|seat| seat.name.clone()).collect()
     }
 
-    /// The regions all of whose members are among these.
+    /// Returns the regions whose members are all in `members`.
     fn wholly(&self, members: &[String]) -> Vec<String> {
         let is_lost =
             |region: &String| self.members_in(region).iter().all(|it| members.contains(it));

@@ -1,4 +1,4 @@
-//! Which member leads, and whether all is well: what members say of themselves.
+//! Polls the members' status to find the leader and to wait for the cluster to stabilize.
 
 use std::time::{Duration, Instant};
 
@@ -10,63 +10,63 @@ use tonic::transport::Channel;
 use crate::cluster_dir::{Output, State};
 use base::proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 
-/// How long a member may take to report its status.
+/// Timeout of one status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to look for a leader.
+/// How long to wait for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long members may take to recover, besides the time for which they must have been well.
+/// Time allowed for recovery, in addition to the required stable period.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// How long a member may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a member may need to hear of the leader when a fault is over.
+/// Time allowed for a member to learn the leader after a fault ends.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Between two looks whether a member has started.
+/// Poll interval while waiting for a member to start.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// All members, each by an endpoint of its own region: no network in between.
+/// Direct connections to all members, bypassing the simulated WAN.
 pub(super) struct Members(Vec<(String, Channel)>);
 
-/// What a member says.
+/// A member's Raft status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Standing {
     pub(super) id: u64,
-    /// The member that it takes for the leader; 0 for none.
+    /// The leader according to this member; 0 if there is none.
     leader: u64,
     term: u64,
-    /// Its last entry of the log.
+    /// Last log index.
     last: u64,
     applied: u64,
 }
 
-/// What all members agree on, if they know the same leader.
+/// The state of a cluster whose members all report the same leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Agreed {
     leader: u64,
-    /// What the leader's log has.
+    /// The leader's last log index.
     last: u64,
-    /// What all have applied.
+    /// The lowest applied index of any member.
     applied: u64,
 }
 
-/// A time in which all agree.
+/// A period in which all members report the same leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Calm {
     began: Instant,
-    /// As it was then.
+    /// The state at the start of the period.
     with: Agreed,
 }
 
 impl Members {
     pub(super) fn of(output: &Output, state: &State) -> anyhow::Result<Members> {
         let seats = state.plan.members.iter().enumerate();
-        // A witness is no endpoint for clients, and answers this all the same.
+        // Witnesses do not serve clients, but they do respond to status requests.
         let channels = seats.map(|(at, seat)| {
             let channel = output.connect_lazily(&state.client_url(at));
             Ok((seat.name.clone(), channel.with_context(|| seat.name.clone())?))
@@ -76,10 +76,10 @@ impl Members {
 
     pub(super) fn channel(&self, name: &str) -> anyhow::Result<Channel> {
         let found = self.0.iter().find(|(member, _)| member == name);
-        Ok(found.with_context(|| format!("there is no member {name}"))?.1.clone())
+        Ok(found.with_context(|| format!("unknown member {name}"))?.1.clone())
     }
 
-    /// `None` for a member that does not answer.
+    /// Returns a member's status, or `None` if it does not respond.
     pub(super) async fn standing(&self, name: &str) -> Option<Standing> {
         let mut client = MaintenanceClient::new(self.channel(name).ok()?);
         let status = timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await.ok()?.ok()?;
@@ -93,14 +93,14 @@ impl Members {
         })
     }
 
-    /// Returns when all of these answer, or after a long wait.
+    /// Waits until all named members respond, or until [`START_TIMEOUT`].
     pub(super) async fn answer(&self, names: &[String]) {
         let all = join_all(names.iter().map(|name| async move {
             while self.standing(name).await.is_none() {
                 sleep(LOOK).await;
             }
         }));
-        // `be_calm` says which are missing.
+        // `wait_stable` reports any members that are still down.
         let _ = timeout(START_TIMEOUT, all).await;
     }
 
@@ -108,8 +108,8 @@ impl Members {
         join_all(self.0.iter().map(|(name, _)| self.standing(name))).await
     }
 
-    /// How many of these have a leader; those that are cut off soon have none. Waits for members
-    /// that have only just come back, if fewer than `enough` have one.
+    /// Counts the named members that have a leader; partitioned members soon lose theirs. If fewer
+    /// than `needed` do, waits for members that have only just recovered.
     pub(super) async fn led(&self, names: &[&String], enough: usize) -> usize {
         let deadline = Instant::now() + RETURN_TIMEOUT;
         loop {
@@ -122,8 +122,8 @@ impl Members {
         }
     }
 
-    /// The member that leads, by its own word: one that is cut off may not know yet that another
-    /// does, in a later term.
+    /// Returns the member that claims leadership in the highest term. A partitioned former leader
+    /// may still claim an earlier term.
     pub(super) async fn leader(&self) -> anyhow::Result<String> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         while Instant::now() < deadline {
@@ -140,8 +140,8 @@ impl Members {
         bail!("there has been no leader for {LEADER_TIMEOUT:?}")
     }
 
-    /// Returns when the same member has led for `lasting`, known to all, and all have applied what
-    /// it had when that time began.
+    /// Waits until all members have reported the same leader for `period` and have applied the log
+    /// that it had at the start of that period.
     pub(super) async fn be_calm(&self, lasting: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + lasting + RECOVERY_TIMEOUT;
         let mut calm = None;
@@ -158,8 +158,8 @@ impl Members {
                 let silent = self.0.iter().zip(&standings).filter(|(_, it)| it.is_none());
                 let silent: Vec<&str> = silent.map(|((name, _), _)| name.as_str()).collect();
                 match silent.as_slice() {
-                    [] => bail!("the members are not at one with each other"),
-                    silent => bail!("no answer from {}", silent.join(", ")),
+                    [] => bail!("the members did not converge"),
+                    silent => bail!("no response from {}", silent.join(", ")),
                 }
             }
             sleep(PAUSE).await;
@@ -167,7 +167,7 @@ impl Members {
     }
 }
 
-/// `None` when a member does not answer, or not all know the same leader.
+/// Returns `None` unless all members respond and report the same leader.
 fn agreed(standings: &[Option<Standing>]) -> Option<Agreed> {
     let standings: Vec<Standing> = standings.iter().copied().collect::<Option<_>>()?;
     let leader = standings.iter().find(|it| it.leader == it.id)?;
@@ -177,7 +177,7 @@ fn agreed(standings: &[Option<Standing>]) -> Option<Agreed> {
 }
 
 impl Calm {
-    /// It goes on, begins anew, or is over.
+    /// Continues the period, restarts it if the leader changed, or ends it.
     fn next(before: Option<Calm>, agreed: Option<Agreed>, now: Instant) -> Option<Calm> {
         let agreed = agreed?;
         let lasts = before.filter(|calm| calm.with.leader == agreed.leader);

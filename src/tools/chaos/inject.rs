@@ -1,4 +1,4 @@
-//! Breaking and mending.
+//! Injects and reverts faults.
 
 use std::{
     io::Write,
@@ -28,17 +28,18 @@ use base::proto::{
     region::{RegionsFailoverRequest, regions_client::RegionsClient},
 };
 
-/// How long after it should have been mended the network mends itself.
+/// Time after a fault's planned end at which the simulated WAN clears it on its own.
 const LEASE_MARGIN: Duration = Duration::from_secs(10);
 
-/// The longest that a switch lasts in reports, whatever `--for` says: nothing has to be undone.
+/// Maximum duration of a planned failover in reports, regardless of `--for`, because there is
+/// nothing to revert.
 const SWITCHED: Duration = Duration::from_secs(1);
 
-/// How long a switch is tried for, and the time between two attempts.
+/// Total time to retry a failover, and the delay between attempts.
 const SWITCH_PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Breaks a cluster, and mends it.
+/// Injects faults into one cluster and reverts them.
 pub(super) struct Surgeon<'a> {
     pub(super) output: &'a Output,
     pub(super) state: &'a State,
@@ -47,19 +48,19 @@ pub(super) struct Surgeon<'a> {
     pub(super) without_majority: bool,
 }
 
-/// Why a fault ended.
+/// The reason that a fault ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
     InTime,
-    /// This process was told to stop.
+    /// The process received SIGTERM.
     Told,
 }
 
 impl Surgeon<'_> {
-    /// What exactly a fault breaks now.
+    /// Resolves `target` against the current state of the cluster.
     ///
     /// # Errors
-    /// A name is not known, no member leads, or no majority would be left.
+    /// Fails if a name is unknown, there is no leader, or the fault would lose quorum.
     pub(super) async fn plan(&self, target: Target) -> anyhow::Result<Broken> {
         let leader = self.members.leader().await?;
         let mut broken = Broken::of(&target, &self.state.plan, &leader)?;
@@ -74,21 +75,21 @@ impl Surgeon<'_> {
         };
         ensure!(
             left >= majority,
-            "{}: {}: {left} of {} members that vote would be left, no majority; --without-majority \
-             does it all the same",
+            "{}: {}: {left} of {} voters would be left, no majority; use --without-majority to \
+             inject it anyway",
             broken.what,
             broken.target,
             voters.len()
         );
         if let Some(plane) = self.state.kubernetes.as_ref().filter(|_| !broken.killed.is_empty()) {
-            // Where all members are killed and cut off, nothing is left of a control plane either.
+            // A zone or region outage also kills the Kubernetes control plane processes there.
             let places = broken.network.iter().map(|fault| &fault.from);
             broken.killed.extend(places.flat_map(|place| plane.processes_in(place)));
         }
         Ok(broken)
     }
 
-    /// Breaks it, waits, and mends it; whatever fails on the way, it is mended.
+    /// Injects the fault, waits, and reverts it. The fault is reverted even if a step fails.
     pub(super) async fn do_and_undo(
         &self,
         broken: Broken,
@@ -98,12 +99,12 @@ impl Surgeon<'_> {
         let faults = match self.break_it(&broken).await {
             Ok(faults) => faults,
             Err(error) => {
-                // The network undoes by itself any faults that were set.
+                // Any network faults that were set expire with their lease.
                 self.mend(&broken, &[]).await?;
                 return Err(error);
             }
         };
-        // At once, for those who read the journal before it is over.
+        // Record the start now, for readers of the journal during the fault.
         let noted = self.write_down(&broken, unix, None);
         let (what, target) = (broken.what, &broken.target);
         let took = began.elapsed().as_millis();
@@ -111,20 +112,20 @@ impl Surgeon<'_> {
             Some(_) => self.lasting.min(SWITCHED),
             None => self.lasting,
         };
-        say(&format!("{what}: {target}, in force after {took} ms, for {lasting:?}"));
+        say(&format!("{what}: {target}, active after {took} ms, for {lasting:?}"));
         let ended = tokio::select! {
             () = sleep(lasting) => Ended::InTime,
             _ = stop.recv() => Ended::Told,
         };
         self.mend(&broken, &faults).await?;
-        let end = if broken.switched_to.is_some() { "and so it stays" } else { "undone" };
+        let end = if broken.switched_to.is_some() { "not reverted" } else { "undone" };
         say(&format!("{what}: {target}, {end}"));
         noted?;
         self.write_down(&broken, unix, Some(unix_ms()))?;
         Ok(ended)
     }
 
-    /// Breaks it; returns the ids of the network's faults.
+    /// Injects the fault and returns the IDs of its network faults.
     async fn break_it(&self, broken: &Broken) -> anyhow::Result<Vec<u64>> {
         let mut faults = Vec::new();
         for fault in &broken.network {
@@ -143,7 +144,8 @@ impl Surgeon<'_> {
         Ok(faults)
     }
 
-    /// Asks a member of the region itself, which has the shortest way to the new leader.
+    /// Requests the failover from a member of the target region, which is closest to the new
+    /// leader.
     async fn switch(&self, region: &str) -> anyhow::Result<()> {
         let seats = &self.state.plan.members;
         let seat = seats.iter().find(|seat| seat.region == region);
@@ -156,7 +158,7 @@ impl Surgeon<'_> {
         let begun = Instant::now();
         loop {
             let Err(refused) = client.failover(request.clone()).await else { return Ok(()) };
-            // Nothing was changed: a member waited for its disk too long, or none led just then.
+            // Nothing changed, so retry: a member's disk was too slow, or there was no leader.
             let passes = matches!(refused.code(), Code::Aborted | Code::Unavailable);
             if !passes || begun.elapsed() > SWITCH_PATIENCE {
                 return Err(refused.into());
@@ -165,14 +167,14 @@ impl Surgeon<'_> {
         }
     }
 
-    /// As in etcd: only the leader takes the request.
+    /// Transfers leadership with `MoveLeader`, which etcd accepts only on the leader.
     async fn move_leader(&self, member: &str) -> anyhow::Result<()> {
         let leader = self.members.leader().await?;
         if leader == member {
             return Ok(());
         }
         let target = self.members.standing(member).await;
-        let target_id = target.with_context(|| format!("{member} does not answer"))?.id;
+        let target_id = target.with_context(|| format!("{member} is not responding"))?.id;
         let mut client = MaintenanceClient::new(self.members.channel(&leader)?);
         client.move_leader(MoveLeaderRequest { target_id }).await?;
         Ok(())
@@ -189,7 +191,7 @@ impl Surgeon<'_> {
             })?;
         }
         if !broken.killed.is_empty() {
-            // Until then they are as lost as before.
+            // The fault lasts until the restarted members respond.
             self.members.answer(&broken.unable).await;
         }
         cleared
@@ -212,15 +214,15 @@ impl Surgeon<'_> {
     }
 }
 
-/// Mends whatever was broken, by any process: the network is whole, all members run.
+/// Reverts the faults of all workers: restores the network and restarts all members.
 pub(super) async fn mend_everything(output: &Output, state: &State) -> anyhow::Result<()> {
     let cleared = clear_everything(output, state).await;
     start_missing(output, |_| true)?;
     cleared
 }
 
-/// Mends what was broken by processes that are gone and can't undo it. The caller starts what they
-/// killed.
+/// Clears the faults of workers that died before reverting them. The caller restarts any killed
+/// processes.
 pub(crate) async fn clear_leftovers(output: &Output, state: &State) -> anyhow::Result<()> {
     if journal::has_open_ends(output)? && super::under_way(output)?.is_empty() {
         clear_everything(output, state).await?;
@@ -241,18 +243,19 @@ async fn clear_everything(output: &Output, state: &State) -> anyhow::Result<()> 
 
 async fn ask(output: &Output, request: &Request) -> anyhow::Result<Vec<Standing>> {
     let socket = output.path(CONTROL);
-    let about = || format!("{}: the network does not answer", socket.display());
+    let about = || format!("{}: the simulated WAN is not responding", socket.display());
     match control::ask(&socket, request).await.with_context(about)? {
         Answer::Done { faults } => Ok(faults),
-        Answer::Refused { error } => bail!("the network refuses: {error}"),
+        Answer::Refused { error } => bail!("the simulated WAN rejected the request: {error}"),
     }
 }
 
-/// Has the network undo faults by their ids, or all. If its process has ended, so have they.
+/// Clears network faults by ID; `None` clears all. Succeeds if the WAN process has exited, because
+/// its faults end with it.
 async fn clear(output: &Output, ids: impl IntoIterator<Item = Option<u64>>) -> anyhow::Result<()> {
     for id in ids {
         if let Err(error) = ask(output, &Request::Clear { id }).await {
-            // A process that was killed just now is there for a moment more.
+            // A process that was just killed may still appear to be running.
             sleep(PAUSE).await;
             return if output.running(NETWORK)?.is_none() { Ok(()) } else { Err(error) };
         }
@@ -260,10 +263,10 @@ async fn clear(output: &Output, ids: impl IntoIterator<Item = Option<u64>>) -> a
     Ok(())
 }
 
-/// Starts only these processes: others may be missing because of another fault.
+/// Starts only the selected processes, because others may be down due to another fault.
 fn start_missing(output: &Output, is_meant: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let _lock = output.lock_in_turn()?;
-    // The last holder of the lock may have changed the cluster.
+    // The previous lock holder may have changed the cluster.
     let state = &output.made()?;
     let mut started = Started::default();
     started.find(output, state, &is_meant)?;
@@ -272,6 +275,6 @@ fn start_missing(output: &Output, is_meant: impl Fn(&str) -> bool) -> anyhow::Re
 }
 
 pub(super) fn say(text: &str) {
-    // There may be no reader.
+    // Ignore errors: stdout may be closed.
     let _ = writeln!(std::io::stdout(), "{text}");
 }

@@ -1,4 +1,4 @@
-//! Where clients in each region connect, and doing so.
+//! Client endpoints of a local cluster, by region, and connections to them.
 
 use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
@@ -14,45 +14,45 @@ use super::{Output, State};
 use crate::up::plan::{Role, Seat};
 use base::tls::{Mismatch, Pair, Usage};
 
-/// A round trip around the earth, a few times: a connection with TLS takes three.
+/// Allows for several intercontinental round trips; a TLS connection needs 3.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longer than a member takes to refuse what it can't do: it waits for a leader, or other members.
+/// Longer than a member waits for a leader or its peers before it rejects a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The certificate of clients that must see all that was acknowledged where the account gives
-/// others less: API servers, which take each answer for the newest state, and this program.
+/// Certificate for clients that need strong reads when the default consistency is weaker: API
+/// servers, which assume that every response is current, and these tools.
 pub(crate) const STRONG_CLIENT: &str = "strongclient";
 
-/// The certificate of clients.
+/// Certificate for ordinary clients.
 const CLIENT: &str = "etcdclient";
 
-/// The authority that members and clients trust.
+/// The CA that members and clients trust.
 const AUTHORITY: &str = "ca.crt";
 
-/// How a client in a region reaches a member.
+/// A member's endpoint as seen by clients in one region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Endpoint {
     pub(crate) member: String,
-    /// Where the member is.
     pub(crate) member_region: String,
     pub(crate) url: String,
     pub(crate) round_trip_ms: u64,
 }
 
 impl State {
-    /// Where members and the network listen: the engine shows a container's ports on 127.0.0.1.
+    /// Returns the listen address of the members and the WAN. Containers listen on all addresses,
+    /// and the engine publishes their ports on 127.0.0.1.
     pub(crate) fn address(&self) -> Ipv4Addr {
         if self.is_contained { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST }
     }
 
-    /// Where clients in its own region reach a member.
+    /// Returns a member's direct URL, for clients in its own region.
     pub(crate) fn client_url(&self, at: usize) -> String {
         format!("https://127.0.0.1:{}", self.ports.members[at].client)
     }
 
-    /// Where other members reach it, through proxies.
+    /// Returns a member's peer URL, which is reached through the WAN proxies.
     pub(crate) fn peer_url(&self, at: usize) -> String {
         let host = self.plan.members[at].host(&self.plan.cluster);
         format!("https://{host}:{}", self.ports.members[at].peer)
@@ -63,7 +63,7 @@ impl State {
         seat.role != Role::Witness && !self.is_joining(&seat.name)
     }
 
-    /// Places of the members that serve; those that are to leave come last.
+    /// Returns the indexes of the members that serve clients, with leaving members last.
     pub(crate) fn serving(&self) -> Vec<usize> {
         let seats = &self.plan.members;
         let mut serving: Vec<usize> =
@@ -72,8 +72,8 @@ impl State {
         serving
     }
 
-    /// For clients in that region, the members that serve: its own first, which they reach
-    /// directly, then the others by the relays.
+    /// Returns the endpoints for clients in `region`: its own members first, reached directly, then
+    /// the others through WAN relays.
     pub(crate) fn endpoints(&self, region: &str) -> Vec<Endpoint> {
         let State { plan, ports, .. } = self;
         let relay = |member: &str| {
@@ -101,10 +101,10 @@ impl State {
 }
 
 impl Output {
-    /// Tries it with each member that serves, one after the other and directly, until one can.
+    /// Runs `op` directly against each serving member in turn until one handles it.
     ///
     /// # Errors
-    /// None could; the last one's reason is told.
+    /// Fails with the last member's error if none succeeds.
     pub(crate) async fn by_any<T>(
         &self,
         state: &State,
@@ -113,9 +113,9 @@ impl Output {
         let mut outcome = Err(anyhow!("there are no members"));
         for at in state.serving() {
             let trying = async { work(self.connect(&state.client_url(at)).await?).await };
-            let late = || anyhow!("{} does not answer", state.plan.members[at].name);
+            let late = || anyhow!("{} is not responding", state.plan.members[at].name);
             outcome = timeout(ANSWER_TIMEOUT, trying).await.unwrap_or_else(|_| Err(late()));
-            // A refusal is an answer, too.
+            // A rejection is final, so do not try other members.
             let is_refusal = |error: &anyhow::Error| {
                 error.downcast_ref().map(Status::code) == Some(Code::FailedPrecondition)
             };
@@ -126,26 +126,26 @@ impl Output {
         outcome
     }
 
-    /// A connection whose reads are strong unless they say otherwise.
+    /// Connects with an identity whose reads are strong by default.
     pub(crate) async fn connect(&self, url: &str) -> anyhow::Result<Channel> {
         self.endpoint(url)?.connect().await.with_context(|| url.to_owned())
     }
 
-    /// The same, made when it is first used, and again when it broke.
+    /// Like [`Self::connect`], but connects on first use and reconnects after a failure.
     pub(crate) fn connect_lazily(&self, url: &str) -> anyhow::Result<Channel> {
         Ok(self.endpoint(url)?.connect_lazy())
     }
 
-    /// The certificate of clients whose reads are strong unless they say otherwise.
+    /// Returns the name of a client certificate whose reads are strong by default.
     pub(crate) fn strong_client(&self) -> &'static str {
         let is_own = self.path(format!("{STRONG_CLIENT}.crt")).exists();
         if is_own { STRONG_CLIENT } else { CLIENT }
     }
 
-    /// That certificate with its key.
+    /// Returns the certificate and key of [`Self::strong_client`].
     ///
     /// # Errors
-    /// They don't go together, or the cluster's authority did not make them.
+    /// Fails if they do not match or were not issued by the cluster's CA.
     pub(crate) fn strong_pair(&self) -> Result<Pair, Mismatch> {
         let name = self.strong_client();
         let path = |extension: &str| self.path(format!("{name}.{extension}"));

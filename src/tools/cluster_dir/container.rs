@@ -1,4 +1,4 @@
-//! Containers, by the engine's own program.
+//! Controls containers through the Docker CLI.
 
 use std::{ffi::OsStr, io, process::Command};
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 const ENGINE: &str = "docker";
 
-/// By its name, which it keeps when it is started again.
+/// A container, identified by its name, which is stable across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Container {
     pub(crate) container: String,
@@ -22,7 +22,7 @@ impl Container {
 
     pub(super) fn signal(&self, signal: Signal) {
         let name = self.container.as_str();
-        // It may be gone, or not be in the state that this needs.
+        // Ignore errors: the container may be gone or in the wrong state.
         let _ = match signal {
             Signal::SIGSTOP => engine(["pause", name]),
             Signal::SIGCONT => engine(["unpause", name]),
@@ -30,7 +30,7 @@ impl Container {
         };
     }
 
-    /// What it said last, errors too.
+    /// Returns the last lines of the container's stdout and stderr.
     pub(crate) fn last_words(&self) -> String {
         let mut command = Command::new(ENGINE);
         let output = command.args(["logs", "--tail=20", &self.container]).output();
@@ -39,18 +39,18 @@ impl Container {
     }
 }
 
-/// Has the engine do something, and returns what its program prints.
+/// Runs a Docker command and returns its stdout.
 pub(crate) fn engine<S: AsRef<OsStr>>(
     arguments: impl IntoIterator<Item = S>,
 ) -> anyhow::Result<String> {
     said(Command::new(ENGINE).args(arguments))
 }
 
-/// What a program prints; the last line that it complains with is its error.
+/// Runs `command` and returns its stdout. On failure, the error is the last line of its stderr.
 pub(crate) fn said(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = match command.output() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("there is no {name}"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("{name} not found"),
         output => output.context(name.clone())?,
     };
     if output.status.success() {
@@ -58,5 +58,5 @@ pub(crate) fn said(command: &mut Command) -> anyhow::Result<String> {
     }
     let complaint = String::from_utf8_lossy(&output.stderr);
     let line = complaint.lines().rev().find(|line| !line.trim().is_empty());
-    bail!("{name}: {}", line.unwrap_or("it failed and says nothing").trim())
+    bail!("{name}: {}", line.unwrap_or("failed without output").trim())
 }

@@ -1,4 +1,4 @@
-//! What members and the network run as.
+//! A running member or WAN simulator: a process or a container.
 
 use std::{
     thread::sleep,
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{container::Container, process::Process};
 
-/// Time between two looks whether a process has ended.
+/// Poll interval while waiting for an instance to exit.
 const LOOK: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(crate) enum Instance {
 }
 
 impl Instance {
-    /// Also when it has been stopped and can go on.
+    /// Returns whether the instance is alive. A suspended instance counts as running.
     pub(crate) fn is_running(&self) -> bool {
         match self {
             Instance::Process(process) => process.is_running(),
@@ -29,7 +29,7 @@ impl Instance {
         }
     }
 
-    /// Does nothing if it is gone.
+    /// Sends `signal`. Does nothing if the instance has exited.
     pub(crate) fn signal(&self, signal: Signal) {
         match self {
             Instance::Process(process) => process.signal(signal),
@@ -38,7 +38,8 @@ impl Instance {
     }
 }
 
-/// Asks all to stop, and kills those that run after `patience`. Returns how many had to be killed.
+/// Sends SIGTERM to all instances and kills those still running after `timeout`. Returns the number
+/// killed.
 pub(crate) fn stop(running: &[Instance], patience: Duration) -> usize {
     for instance in running {
         instance.signal(Signal::SIGTERM);
@@ -52,8 +53,8 @@ pub(crate) fn stop(running: &[Instance], patience: Duration) -> usize {
     stubborn.len()
 }
 
-/// Returns when they are gone: one that is still ending counts as running, and would not be started
-/// again.
+/// Kills the instances and waits until they are gone, because an instance that is still exiting
+/// counts as running and would not be restarted.
 pub(crate) fn kill(running: &[Instance]) {
     for instance in running {
         instance.signal(Signal::SIGKILL);

@@ -1,4 +1,4 @@
-//! Processes known by more than their number, which may be another's by now.
+//! Process identities that are safe against PID reuse.
 
 use std::{fs, io, path::Path};
 
@@ -8,14 +8,14 @@ use nix::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The process id, and when the process began: together they are unique.
+/// A process, uniquely identified by its PID, start time and boot ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Process {
     pub(crate) pid: i32,
-    /// Clock ticks since the machine's start, at the process's.
+    /// Start time, in clock ticks since boot.
     start_ticks: u64,
-    /// Which of the machine's starts that was.
+    /// The kernel's boot ID when the process started.
     boot_id: String,
 }
 
@@ -30,7 +30,7 @@ impl Process {
         super::write(path, &serde_json::to_string(self)?, super::FOR_ALL)
     }
 
-    /// A process that has ended and has not been waited for counts as one that is gone.
+    /// Returns whether the process is alive. A zombie counts as exited.
     pub(super) fn is_running(&self) -> bool {
         let is_same_boot = boot_id().is_ok_and(|boot_id| boot_id == self.boot_id);
         is_same_boot
@@ -39,10 +39,10 @@ impl Process {
             })
     }
 
-    /// Nothing happens to a process that is gone.
+    /// Sends `signal`. Does nothing if the process has exited.
     pub(super) fn signal(&self, signal: Signal) {
         if self.is_running() {
-            // It may have ended since.
+            // The process may have exited since the check.
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
     }
@@ -52,13 +52,13 @@ fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// State and start of a process, if there is one of that number.
+/// Returns the state and start time of process `pid`, if it exists.
 fn stat(pid: i32) -> Option<(char, u64)> {
     parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
 fn parse(stat: &str) -> Option<(char, u64)> {
-    // The name is in parentheses and may have any character; the state follows it.
+    // The state follows the name, which is in parentheses and may contain any character.
     let (_, behind) = stat.rsplit_once(") ")?;
     let mut fields = behind.split(' ');
     let state = fields.next()?.chars().next()?;
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
     use crate::cluster_dir::{Instance, stop};
 
-    /// A process that has begun to wait.
+    /// Spawns a shell that runs `setup` and then blocks.
     fn waiter(before: &str) -> (std::process::Child, Process) {
         let script = format!("{before} echo ready; read forever");
         let mut command = Command::new("sh");

@@ -1,14 +1,15 @@
-//! Pointing a tool at the cluster that `orrery up` has made.
+//! Points a tool's connection at a local cluster created by `orrery up`.
 
 use std::path::Path;
 
 use super::{DIRECTORY, Output, State};
 use base::{tls::Pair, tool::client::Connection};
 
-/// At the one in a directory or, if the connection names no cluster, at one that runs here.
+/// Targets the cluster in `dir`. If neither `dir` nor the connection specifies a cluster, targets
+/// the one running in the default directory, if any.
 ///
 /// # Errors
-/// The directory has none.
+/// Fails if `dir` holds no cluster.
 pub(crate) fn reach(connection: &mut Connection, dir: Option<&Path>) -> anyhow::Result<()> {
     let is_meant = dir.is_some() || !connection.names_a_cluster();
     if is_meant && let Some((output, state)) = made(dir)? {
@@ -21,7 +22,7 @@ pub(crate) fn reach(connection: &mut Connection, dir: Option<&Path>) -> anyhow::
     Ok(())
 }
 
-/// A cluster that `orrery up` made. If no directory is given, only one that runs.
+/// Loads the cluster in `dir`, or the one in the default directory if it is running.
 fn made(dir: Option<&Path>) -> anyhow::Result<Option<(Output, State)>> {
     let Some(dir) = dir else { return Ok(running(Path::new(DIRECTORY))) };
     let output = Output::new(dir)?;

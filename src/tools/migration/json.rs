@@ -1,4 +1,4 @@
-//! Connected clusters as JSON, with Azure Arc's names where it has one.
+//! JSON output of `orrery cluster`, using Azure Arc's field names where they exist.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ pub(super) fn list(clusters: &[ClusterReport]) -> String {
     format!("{:#}\n", clusters.iter().map(cluster).collect::<Value>())
 }
 
-/// With the steps of an order, if there are any.
+/// Formats one cluster, with the request's steps if there are any.
 pub(super) fn one(report: Option<&ClusterReport>, steps: &[String]) -> String {
     let mut value = report.map_or_else(|| json!({}), cluster);
     if !steps.is_empty() {
@@ -30,7 +30,7 @@ fn cluster(report: &ClusterReport) -> Value {
         "reason": text(&report.reason),
         "lastConnectivityTime": time(report.last_connected),
         "endpoints": report.endpoints,
-        // Ids are text, since JSON's numbers are not safe beyond 53 bits.
+        // IDs are strings because JSON numbers lose precision beyond 53 bits.
         "clusterId": format!("{:x}", report.cluster_id),
         "version": text(&report.version),
         "revision": report.revision,

@@ -1,4 +1,4 @@
-//! Connected clusters for people.
+//! Human-readable output of `orrery cluster`.
 
 use chrono::{DateTime, SecondsFormat};
 use indicatif::HumanBytes;
@@ -8,7 +8,7 @@ use base::{
     tool::table::{Column, table},
 };
 
-/// Kinds in the table; JSON has all.
+/// Maximum key kinds in the table. JSON output has all of them.
 const KINDS_SHOWN: usize = 15;
 
 const DAY_SECS: i64 = 24 * 60 * 60;
@@ -36,13 +36,13 @@ pub(super) fn stage(standby: &StandbyReport) -> &'static str {
     }
 }
 
-/// `None` for never.
+/// Formats a Unix timestamp. Returns `None` for 0, which means never.
 pub(super) fn time(seconds: i64) -> Option<String> {
     let time = DateTime::from_timestamp(seconds, 0).filter(|_| seconds != 0)?;
     Some(time.to_rfc3339_opts(SecondsFormat::Secs, true))
 }
 
-/// Keys are any bytes, and must not steer a terminal.
+/// Formats a key, escaping binary data and terminal control characters.
 pub(super) fn key(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.contains(char::is_control) => text.to_owned(),
@@ -87,7 +87,7 @@ pub(super) fn list(clusters: &[ClusterReport]) -> String {
     table(columns, clusters.iter().map(row))
 }
 
-/// `now` is in seconds since 1970.
+/// Formats the full report of one cluster. `now` is Unix time in seconds.
 pub(super) fn report(report: &ClusterReport, now: i64) -> String {
     let facts = facts(report, now).into_iter().filter(|(_, text)| !text.is_empty());
     let mut parts = vec![facts.map(|(name, text)| format!("{name:<14}{text}\n")).collect()];
@@ -115,7 +115,7 @@ pub(super) fn report(report: &ClusterReport, now: i64) -> String {
         parts.push(table([left("HOTTEST KEY"), right("WRITES")], rows));
     }
     for (title, all) in
-        [("Warnings", &report.warnings), ("What hinders a move", &report.hindrances)]
+        [("Warnings", &report.warnings), ("Migration blockers", &report.hindrances)]
     {
         let each: String = all.iter().map(|sentence| format!("- {sentence}\n")).collect();
         parts.extend((!all.is_empty()).then(|| format!("{title}:\n{each}")));
@@ -124,9 +124,9 @@ pub(super) fn report(report: &ClusterReport, now: i64) -> String {
     if report.connectivity() == Connectivity::Connected && !has_findings {
         parts.extend(match &report.standby {
             None => Some(
-                "Nothing hinders a move. Its data is checked once there is a standby.\n".into(),
+                "No migration blockers. The data is checked once there is a standby.\n".into(),
             ),
-            Some(standby) => standby.trouble.is_empty().then(|| "Nothing hinders a move.\n".into()),
+            Some(standby) => standby.trouble.is_empty().then(|| "No migration blockers.\n".into()),
         });
     }
     parts.join("\n")
@@ -144,7 +144,7 @@ fn facts(report: &ClusterReport, now: i64) -> Vec<(&'static str, String)> {
         let alarms =
             if report.alarms.is_empty() { "none".to_owned() } else { report.alarms.join(", ") };
         facts.extend([
-            ("Last answer", seen),
+            ("Last contact", seen),
             ("Cluster", format!("{:x}, etcd {}", report.cluster_id, report.version)),
             ("Revision", report.revision.to_string()),
             ("Size", sizes),
@@ -167,9 +167,9 @@ fn standby(standby: &StandbyReport) -> [(&'static str, String); 5] {
     let StandbyReport { revision, lag, compared_revision, .. } = standby;
     let only = if standby.read_only { ", read-only" } else { "" };
     let (lacks, what) = match (standby.stage().follows(), standby.prefix.is_empty()) {
-        (true, true) => (format!("; this cluster lacks {lag}"), "HashKV"),
-        (false, true) => (format!("; the source lacks {lag}"), "HashKV"),
-        (true, false) => (format!("; this cluster lacks {lag}"), "Keys"),
+        (true, true) => (format!("; this cluster lags by {lag}"), "HashKV"),
+        (false, true) => (format!("; the source lags by {lag}"), "HashKV"),
+        (true, false) => (format!("; this cluster lags by {lag}"), "Keys"),
         (false, false) => (String::new(), "Keys"),
     };
     let (received, copied) = (HumanBytes(standby.received_bytes), HumanBytes(standby.copied_bytes));
@@ -192,7 +192,7 @@ fn member(member: &SourceMember) -> [String; 6] {
         _ => "follower",
     };
     let (version, size) = match member.version.as_str() {
-        "" => ("no answer".to_owned(), String::new()),
+        "" => ("unreachable".to_owned(), String::new()),
         version => (version.to_owned(), size(member.db_size)),
     };
     let (id, urls) = (format!("{:x}", member.id), member.client_urls.join(","));

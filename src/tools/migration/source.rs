@@ -1,4 +1,5 @@
-//! The flags that say how a cluster is reached. Files are read here, and what they hold is sent.
+//! Flags for connecting to the source cluster. Files are read locally and their contents are sent
+//! to the server.
 
 use std::path::{Path, PathBuf};
 
@@ -17,44 +18,45 @@ use base::{
 #[derive(Debug, Args)]
 #[group(id = "source")]
 pub(super) struct Flags {
-    /// Its client URLs, with commas between them.
+    /// Comma-separated client URLs of the source cluster.
     #[arg(long, value_name = "URL", required = true, value_delimiter = ',')]
     source_endpoints: Vec<String>,
-    /// The authorities of its certificates [default: those of the members' systems].
+    /// CA bundle for verifying the source's certificates [default: the system CAs of each member].
     #[arg(long, value_name = "FILE")]
     source_cacert: Option<PathBuf>,
-    /// The client certificate to show there.
+    /// Client TLS certificate to present to the source.
     #[arg(long, value_name = "FILE", requires = "source_key")]
     source_cert: Option<PathBuf>,
-    /// Its key.
+    /// Private key of --source-cert.
     #[arg(long, value_name = "FILE", requires = "source_cert")]
     source_key: Option<PathBuf>,
-    /// The user there, if authentication is enabled and the certificate names none.
+    /// User for the source, if it has authentication enabled and the client certificate does not
+    /// identify one.
     #[arg(long, value_name = "NAME[:PASSWORD]", default_value = "", hide_default_value = true)]
     source_user: String,
-    /// Its password. One that is not given is asked for.
+    /// Password of --source-user. Prompted for if not given.
     #[arg(long, value_name = "PASSWORD", env = "ORRERY_SOURCE_PASSWORD", hide_env_values = true)]
     source_password: Option<String>,
-    /// A file with that password.
+    /// File that contains the password of --source-user.
     #[arg(long, value_name = "FILE")]
     source_password_file: Option<PathBuf>,
-    /// The proxy for endpoints of https.
+    /// Proxy for HTTPS source endpoints.
     #[arg(long, value_name = "URL")]
     proxy_https: Option<String>,
-    /// The proxy for endpoints of http.
+    /// Proxy for HTTP source endpoints.
     #[arg(long, value_name = "URL")]
     proxy_http: Option<String>,
-    /// Addresses, networks and names that are reached without a proxy, with commas between them.
+    /// Comma-separated addresses, CIDR ranges and host names that bypass the proxy.
     #[arg(long, value_name = "LIST")]
     proxy_skip_range: Option<String>,
-    /// Further authorities to trust, such as the proxy's own. The last one given counts.
+    /// Additional CA bundle to trust, such as the proxy's. If repeated, the last value wins.
     #[arg(long, value_name = "FILE", alias = "custom-ca-cert", overrides_with = "proxy_cert")]
     proxy_cert: Option<PathBuf>,
 }
 
 impl Flags {
     /// # Errors
-    /// Names the flag and the file that can't be used.
+    /// Fails, naming the flag and file, if a file is unreadable or invalid.
     pub(super) fn read(&self) -> Result<Source, Failure> {
         let shown = self.source_cert.clone().zip(self.source_key.clone());
         check("source-cacert", self.source_cacert.as_deref(), shown)?;
@@ -82,7 +84,7 @@ impl Flags {
     }
 }
 
-/// Here, where the files have names.
+/// Validates the TLS files locally, where errors can still name them.
 fn check(
     trusted_ca: &'static str,
     authorities: Option<&Path>,
@@ -105,7 +107,7 @@ fn content(path: Option<&Path>) -> Result<Bytes, Failure> {
     base::small_file::read_pem(path).map(Bytes::from).map_err(unreadable)
 }
 
-/// An endpoint may lack its scheme, as for etcdctl.
+/// Adds a scheme if the endpoint has none, as etcdctl does.
 fn url(endpoint: &str, has_tls: bool) -> String {
     match (endpoint.contains("://"), has_tls) {
         (true, _) => endpoint.to_owned(),

@@ -1,4 +1,5 @@
-//! What a cluster can do, in request units: full load of one kind after the other.
+//! `orrery throughput calibrate`: measures capacity in request units by saturating the cluster with
+//! one request kind at a time.
 
 use std::{cell::Cell, time::Duration};
 
@@ -20,15 +21,15 @@ use base::{
     },
 };
 
-/// Where it writes; all under it is deleted afterwards.
+/// Key range used for the load. It is deleted afterwards.
 const PREFIX: &str = "/orrery-calibrate/";
 const PREFIX_END: &str = "/orrery-calibrate0";
 
-/// Keys, and the bytes of each with its value: the most that the lowest price allows.
+/// Number of keys, and the size of each key plus value: the largest that has the minimum cost.
 const KEYS: u64 = 5000;
 const KEY_BYTES: usize = 1024;
 
-/// Keys of a list, as Kubernetes asks for them.
+/// Keys per list request, matching Kubernetes' page size.
 const PAGE_KEYS: i64 = 500;
 
 const CONNECTIONS_EACH: usize = 8;
@@ -42,11 +43,11 @@ enum Kind {
     Lists,
 }
 
-/// Each kind with its name, and the clients that load a cluster fully with it.
+/// Each request kind, its name, and the concurrency that saturates a cluster.
 const KINDS: [(Kind, &str, usize); 3] =
     [(Kind::Writes, "writes", 256), (Kind::Reads, "reads", 256), (Kind::Lists, "lists", 8)];
 
-/// What is to be printed.
+/// Runs the calibration and returns its output.
 pub(super) async fn run(
     connection: &Connection,
     time: Duration,
@@ -68,7 +69,7 @@ pub(super) async fn run(
     let rates = rates.map_err(of_status)?;
     if throttled(connection).await? > before {
         return Err(failed(
-            "requests have waited for a budget meanwhile; calibrate as an admin, or with --observe set",
+            "requests were throttled during calibration; calibrate as an admin, or with --observe set",
         ));
     }
     let least = rates.iter().map(|(_, _, units)| *units).min().unwrap_or(0);
@@ -86,11 +87,12 @@ pub(super) async fn run(
         rates.iter().map(row),
     );
     Ok(format!(
-        "{rows}\nBudgets and pools should add up to {budgets} RU/s at most: 80 % of the least.\n"
+        "{rows}\nBudgets and pools should add up to {budgets} RU/s at most: 80 % of the lowest \
+         rate.\n"
     ))
 }
 
-/// Requests of any tenant that have waited in the last hour.
+/// Returns the number of requests throttled in the last hour, over all tenants.
 async fn throttled(connection: &Connection) -> Result<u64, Failure> {
     let shown = apply(connection, None).await?;
     let observes = shown.in_force.and_then(|it| it.budgets).is_some_and(|it| it.observe);
@@ -98,7 +100,7 @@ async fn throttled(connection: &Connection) -> Result<u64, Failure> {
     Ok(minutes.map(|it| it.throttled).filter(|_| !observes).sum())
 }
 
-/// Requests and request units a second for each kind.
+/// Returns the requests and request units per second for each kind.
 async fn measure(
     clients: &[Client],
     time: Duration,
@@ -107,7 +109,7 @@ async fn measure(
     for (kind, name, count) in KINDS {
         let (begun, sent, units) = (Instant::now(), Cell::new(0), Cell::new(Units::default()));
         let load = async |mut client: Client| {
-            // However short the time, there is something to read.
+            // Write every key at least once, however short `time` is, so that the reads find data.
             while begun.elapsed() < time || written.get() + sent.get() < KEYS {
                 let price = one(&mut client, kind, sent.replace(sent.get() + 1)).await?;
                 units.set(units.get() + price);
@@ -123,7 +125,7 @@ async fn measure(
 }
 
 async fn one(client: &mut Client, kind: Kind, number: u64) -> Result<Units, Status> {
-    // A prime, so that keys are not written in their order.
+    // Multiply by a prime to scatter the key order.
     let key = Bytes::from(format!("{PREFIX}{:04}", number * 2_027 % KEYS));
     let range = match kind {
         Kind::Writes => {

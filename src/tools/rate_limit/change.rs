@@ -1,4 +1,4 @@
-//! What `orrery throughput set` is asked to change.
+//! Flags of `orrery throughput set`, and their application to the current configuration.
 
 use std::path::PathBuf;
 
@@ -13,68 +13,78 @@ use base::{
     tool::failure::{Failure, failed},
 };
 
-/// Rates are request units a second, for the whole cluster; 0 removes one.
+/// Rates are cluster-wide request units per second (RU/s); 0 removes a rate.
 #[derive(Clone, Debug, Default, Args)]
 #[command(group = ArgGroup::new("change").required(true).multiple(true))]
 #[command(group = ArgGroup::new("bound").multiple(true))]
 pub(crate) struct Flags {
-    /// The container's database [default: EtcdDB].
+    /// Database that the container belongs to. A database groups containers that share a --pool
+    /// [default: EtcdDB].
     #[arg(long, short = 'd', alias = "database-name")]
     database: Option<String>,
-    /// The container [default: EtcdData, which has all requests that no other has].
+    /// Container (tenant) to create or change [default: EtcdData, which receives all requests that
+    /// match no other container].
     #[arg(long, short = 'n', alias = "name")]
     container: Option<String>,
-    /// A provisioned budget: 400 or more, in steps of 100.
+    /// The container's provisioned rate limit in cluster-wide RU/s: at least 400, in steps of 100.
+    /// 0 removes it.
     #[arg(long, group = "change", value_name = "RATE", conflicts_with = "max_throughput")]
     throughput: Option<u32>,
-    /// An autoscale budget: 1000 or more, in steps of 1000.
+    /// The container's autoscale maximum in cluster-wide RU/s: at least 1000, in steps of 1000. 0
+    /// removes it.
     #[arg(long, group = "change", value_name = "RATE")]
     max_throughput: Option<u32>,
-    /// The container's weight in the pool of its database, which it draws on above its budget.
+    /// The container's weight in its database's pool, which it draws on above its own rate limit.
     #[arg(long, group = "change", value_name = "WEIGHT")]
     share: Option<u32>,
-    /// The users whose requests are the container's; "" for none.
+    /// Comma-separated users whose requests are charged to the container; "" clears the list.
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     users: Option<Vec<String>>,
-    /// The same for the common names of client certificates.
+    /// Comma-separated client certificate common names whose requests are charged to the container;
+    /// "" clears the list.
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     certificates: Option<Vec<String>>,
-    /// The same for the beginnings of keys.
+    /// Comma-separated key prefixes whose requests are charged to the container; "" clears the
+    /// list.
     #[arg(long, group = "change", value_delimiter = ',')]
     prefixes: Option<Vec<String>>,
     /// Remove the container.
     #[arg(long, group = "change")]
     #[arg(conflicts_with_all = ["throughput", "max_throughput", "share", "users", "certificates", "prefixes"])]
     remove: bool,
-    /// The pool of the database.
+    /// Size of the database's shared pool in RU/s. 0 removes it.
     #[arg(long, group = "change", value_name = "RATE")]
     pool: Option<u32>,
-    /// The prefix that --max-keys and --max-bytes are about.
+    /// Key prefix to which the --max-keys and --max-bytes quotas apply.
     #[arg(long, value_name = "PREFIX", requires = "bound")]
     limit: Option<String>,
-    /// Keys that may have that prefix.
+    /// Maximum number of keys under the --limit prefix. 0 removes this quota.
     #[arg(long, groups = ["change", "bound"], value_name = "COUNT", requires = "limit")]
     max_keys: Option<u64>,
-    /// Bytes of those keys and their values, without history: 1000, 500MB, 2GiB.
+    /// Maximum size of the keys and values under the --limit prefix, excluding history, such as
+    /// 1000, 500MB or 2GiB. 0 removes this quota.
     #[arg(long, groups = ["change", "bound"], value_name = "SIZE", requires = "limit")]
     #[arg(value_parser = size::parse)]
     max_bytes: Option<u64>,
-    /// Let all requests pass, and count those that would have waited.
+    /// Throttle nothing, and only count the requests that would have been throttled.
     #[arg(long, group = "change", num_args = 0..=1, default_missing_value = "true")]
     observe: Option<bool>,
-    /// Users and common names that never wait [default: root, kube-etcd-healthcheck-client].
+    /// Comma-separated users and certificate common names that are never throttled [default: root,
+    /// kube-etcd-healthcheck-client].
     #[arg(long, group = "change", value_name = "NAMES", value_delimiter = ',')]
     admins: Option<Vec<String>>,
-    /// Up to this rate a tenant's heartbeats and elections never wait [default: 200000 for the
-    /// renewals of nodes; for others a quarter of its budget, and 500 at least].
+    /// Rate in RU/s up to which a tenant's heartbeats and leader elections are never throttled
+    /// [default: 200000 for node lease renewals; otherwise a quarter of the tenant's rate limit,
+    /// and at least 500].
     #[arg(long, group = "change", value_name = "RATE")]
     heartbeats: Option<u32>,
-    /// First replace everything by this file: JSON, as `show -w json` has it; - for standard input.
+    /// Replace the whole configuration with this JSON file, in the format of `show -w json`, before
+    /// applying the other flags. `-` reads standard input.
     #[arg(long, short = 'f', group = "change")]
     file: Option<PathBuf>,
 }
 
-/// A change that can be made to whatever budgets are in force.
+/// A change that can be applied to any current configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Change {
     replaced: Option<Budgets>,
@@ -117,10 +127,11 @@ impl Flags {
 }
 
 impl Change {
-    /// A number is the provisioned budget of the default container; an object replaces everything.
+    /// Parses a change from JSON. A number sets the default container's provisioned rate; an object
+    /// replaces the whole configuration.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the JSON or the resulting configuration is invalid.
     pub(crate) fn of_json(json: &Value) -> Result<Change, String> {
         let change = match json.as_u64().and_then(|rate| u32::try_from(rate).ok()) {
             Some(rate) => Change {
@@ -133,7 +144,7 @@ impl Change {
         Ok(change)
     }
 
-    /// The budgets after it.
+    /// Applies the change to `before` and validates the result.
     pub(super) fn of(&self, before: Budgets) -> Result<Budgets, Failure> {
         let (flags, mut budgets) = (&self.flags, self.replaced.clone().unwrap_or(before));
         flags.change_container(&mut budgets)?;
@@ -151,7 +162,7 @@ impl Change {
         budgets.observe = flags.observe.unwrap_or(budgets.observe);
         budgets.heartbeats = flags.heartbeats.unwrap_or(budgets.heartbeats);
         replace(&mut budgets.admins, &flags.admins);
-        // What says nothing must not keep requests priced.
+        // Drop empty entries, which would otherwise keep request metering enabled.
         budgets.databases.retain(|it| it.pool > 0);
         budgets.limits.retain(|it| it.keys > 0 || it.bytes > 0);
         budgets.containers.retain(|it| {
@@ -164,7 +175,7 @@ impl Change {
     }
 }
 
-/// The one at a position, or else a new one.
+/// Returns the element at `index`, or appends `new`.
 fn entry<T>(list: &mut Vec<T>, at: Option<usize>, new: T) -> &mut T {
     let at = at.unwrap_or_else(|| {
         list.push(new);

@@ -1,5 +1,5 @@
-//! The file of `orrery throughput set --file`. All of it counts, or it is refused with the line and
-//! the field.
+//! Parses the file of `orrery throughput set --file`. Nothing is silently ignored: an error names
+//! the line and field.
 
 use std::path::Path;
 
@@ -18,11 +18,11 @@ use base::{
     },
 };
 
-/// JSON values in a file, at most: `show` prints some 200 for each of up to 1,000 tenants. Parsed
-/// values take far more memory than their text.
+/// Maximum JSON values in a file; `show` prints about 200 for each of up to 1,000 tenants. Parsed
+/// values need far more memory than their text.
 const VALUES_MAX: usize = 300_000;
 
-/// Characters that are kept at each end of a message that quotes the file.
+/// Characters kept at each end of a long error message.
 const QUOTED_MAX: usize = 200;
 
 /// The whole output of `show -w json`.
@@ -38,10 +38,10 @@ struct Shown {
     _silent: IgnoredAny,
 }
 
-/// `-` is standard input.
+/// Reads the file at `path`, or standard input for `-`.
 ///
 /// # Errors
-/// Names the file, and what is wrong with it.
+/// Fails, naming the file, if it is unreadable or invalid.
 pub(super) fn read(path: &Path) -> Result<Budgets, Failure> {
     let bytes = match path == Path::new("-") {
         true => small_file::read_from(std::io::stdin()),
@@ -57,7 +57,7 @@ fn parse(text: &str) -> Result<Budgets, String> {
     }
     let json: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
     check_objects(json.get("budgets").unwrap_or(&json))?;
-    // From the text again: a `Value` has no lines, and keeps only the last of two equal names.
+    // Parse the text again, because a `Value` has no line numbers and hides duplicate keys.
     let budgets = match json.get("budgets") {
         Some(_) => typed::<Shown>(text)?.budgets,
         None => typed(text)?,
@@ -65,13 +65,14 @@ fn parse(text: &str) -> Result<Budgets, String> {
     Ok(trimmed(budgets))
 }
 
-/// The same for a part of another file.
+/// Parses a configuration embedded in another JSON document.
 pub(super) fn of_json(json: &Value) -> Result<Budgets, String> {
     check_objects(json)?;
     serde_path_to_error::deserialize(json).map(trimmed).map_err(|it| shortened(it.to_string()))
 }
 
-/// Refuses an API model that has a field of its budgets twice. [`of_json`] finds all other faults.
+/// Rejects an API model with a duplicate field in its rate limits. [`from_json`] detects all other
+/// errors.
 pub(crate) fn check_duplicates(model: &str) -> serde_json::Result<()> {
     #[derive(Deserialize)]
     struct Level {
@@ -93,7 +94,7 @@ fn typed<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_path_to_error::deserialize(&mut json).map_err(|error| error.to_string())
 }
 
-/// serde would take a list for the fields of an object, in their order.
+/// Rejects arrays in place of objects, which serde would accept as positional fields.
 fn check_objects(budgets: &Value) -> Result<(), String> {
     if !budgets.is_object() {
         return Err(r#"expected an object such as {"containers": [...]}"#.to_owned());
@@ -108,7 +109,7 @@ fn check_objects(budgets: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Removes spaces around names, and warns of entries that have no effect.
+/// Trims whitespace around names, and warns about entries that have no effect.
 fn trimmed(mut budgets: Budgets) -> Budgets {
     let names = budgets.containers.iter_mut().flat_map(|it| [&mut it.users, &mut it.certificates]);
     for name in names.chain([&mut budgets.admins]).flatten() {

@@ -1,4 +1,4 @@
-//! Budgets and their use, for people and for programs.
+//! Table and JSON output of rate limits and usage.
 
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::{Value, json};
@@ -13,10 +13,10 @@ use base::{
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// Users, certificates and prefixes of one tenant in the table; JSON has all.
+/// Maximum users, certificates and prefixes per tenant in the table. JSON output has all of them.
 const NAMES_SHOWN: usize = 10;
 
-/// Bars for an hour, and the minutes of each.
+/// The sparkline covers one hour: its number of bars, and the minutes per bar.
 const BAR_COUNT: usize = 20;
 const BAR_MINUTES: usize = 3;
 
@@ -38,7 +38,7 @@ pub(super) fn json(shown: &ThroughputResponse) -> String {
 pub(super) fn tables(shown: &ThroughputResponse) -> String {
     let (budgets, left, right) = (budgets(shown), Column::left, Column::right);
     if !budgets.is_on() {
-        return "There are no budgets. `orrery throughput set --observe` begins to count.\n"
+        return "There are no budgets. `orrery throughput set --observe` starts metering.\n"
             .to_owned();
     }
     let waited = if budgets.observe { "WOULD WAIT" } else { "WAITED" };
@@ -51,7 +51,7 @@ pub(super) fn tables(shown: &ThroughputResponse) -> String {
         right("RU"),
         right(waited),
     ];
-    // A member may not have taken up a container that was set just now.
+    // A newly created container may not have usage data yet.
     let unused = budgets
         .containers
         .iter()
@@ -70,8 +70,8 @@ pub(super) fn tables(shown: &ThroughputResponse) -> String {
     let silent = shown
         .silent
         .iter()
-        .map(|name| format!("Member {name} has not answered; its use is missing.\n"));
-    let observed = budgets.observe.then(|| "Only observing: all requests pass.\n".to_owned());
+        .map(|name| format!("Member {name} did not respond; its usage is missing.\n"));
+    let observed = budgets.observe.then(|| "Observe mode: nothing is throttled.\n".to_owned());
     parts.extend(
         Some(pools.chain(silent).chain(observed).collect::<String>()).filter(|it| !it.is_empty()),
     );
@@ -133,7 +133,7 @@ fn budget(container: &Container) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(" + ") }
 }
 
-/// Oldest first, against the tenant's own busiest stretch.
+/// Renders a sparkline, oldest first, scaled to the tenant's own peak.
 fn bars(minutes: &[MinuteOfUsage]) -> String {
     let mut sums: Vec<u64> =
         minutes.chunks(BAR_MINUTES).map(|some| some.iter().map(|it| it.hundredths).sum()).collect();

@@ -1,5 +1,5 @@
-//! `orrery region force-recover`: what is left of a cluster that has lost a majority of its
-//! members, and going on with it.
+//! `orrery region force-recover`: reports the survivors of a cluster that has lost quorum, and
+//! recovers from one of them.
 
 use std::time::{Duration, Instant};
 
@@ -29,24 +29,24 @@ use base::{
     types::ClusterId,
 };
 
-/// How long the member may take to start again: what it has not flushed is replayed.
+/// Time allowed for the member to restart, which includes replaying its unflushed entries.
 const RESTART_TIME: Duration = Duration::from_secs(120);
 
-/// How long a member may take to say that it serves.
+/// Timeout of one health or readiness check.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ForceRecover {
-    /// Make the member that has the most of the log a cluster of its own. What the lost members
-    /// acknowledged and it never got is lost.
+    /// Make the survivor with the most recent log a single-member cluster. Acknowledged writes that
+    /// never reached it are lost.
     #[arg(long)]
     accept_data_loss: bool,
 }
 
 impl ForceRecover {
-    /// What is to be printed.
+    /// Runs the command and returns its output.
     pub(super) async fn run(
         self,
         connection: &Connection,
@@ -56,22 +56,23 @@ impl ForceRecover {
         let report = ask(connection, &channel, false).await?;
         let newest = newest(&report)?;
         if !self.accept_data_loss {
-            // On standard output, for programs that read it: what follows is an error.
+            // Print the report to stdout for scripts, because the command is about to return an
+            // error.
             base::tool::print(&shown(&report, None, format)?);
         }
         let silent = report.members.iter().filter(|member| member.log.is_none());
         let heard = join_all(silent.map(|member| heard_from_here(connection, member))).await;
         if let Some((member, url)) = heard.into_iter().flatten().next() {
             return Err(interrupted(format!(
-                "nothing was changed: {} is not lost, it answers at {url}, only not to {}; mend the \
-                 network between them, or stop it for good",
+                "nothing was changed: {} is not lost, it responds at {url} but {} cannot reach \
+                 it; repair the network between them, or stop it permanently",
                 member.name, newest.name
             )));
         }
         if !self.accept_data_loss {
             return Err(interrupted(format!(
-                "nothing was changed; --accept-data-loss makes {} a cluster of its own, and what the \
-                 lost members acknowledged and it never got is lost",
+                "nothing was changed; --accept-data-loss makes {} a single-member cluster and \
+                 loses any acknowledged writes that never reached it",
                 newest.name
             )));
         }
@@ -80,7 +81,7 @@ impl ForceRecover {
             Some(_) | None => dial(connection, newest).await?,
         };
         let report = ask(connection, &channel, true).await?;
-        let recovery = report.recovery.ok_or_else(|| interrupted("the member did nothing"))?;
+        let recovery = report.recovery.ok_or_else(|| interrupted("recovery did not start"))?;
         until_it_serves(&channel, recovery.cluster_id).await?;
         shown(&report, Some(recovery), format)
     }
@@ -98,7 +99,8 @@ async fn ask(
     answer.map(tonic::Response::into_inner).map_err(of_status)
 }
 
-/// A URL at which a member answers that does not answer the others: they may be the ones cut off.
+/// Returns a URL at which a supposedly lost member responds. If there is one, the survivors may be
+/// the partitioned side.
 async fn heard_from_here<'a>(
     connection: &Connection,
     member: &'a MemberLeft,
@@ -116,12 +118,12 @@ async fn heard_from_here<'a>(
 
 fn newest(report: &RegionsForceRecoverResponse) -> Result<&MemberLeft, Failure> {
     let newest = report.members.iter().find(|member| member.id == report.newest);
-    newest.ok_or_else(|| interrupted("the member that was asked is in no list of members"))
+    newest.ok_or_else(|| interrupted("the contacted member is not in the member list"))
 }
 
-/// Connects to the member to go on with, which is not the one that was asked.
+/// Connects to the member to recover from, when another member was contacted first.
 async fn dial(connection: &Connection, member: &MemberLeft) -> Result<Channel, Failure> {
-    let mut why = "it has not said where it is".to_owned();
+    let mut why = "it has no client URLs".to_owned();
     for url in &member.client_urls {
         match connection.dial(url).await {
             Ok(channel) => return Ok(channel),
@@ -129,17 +131,17 @@ async fn dial(connection: &Connection, member: &MemberLeft) -> Result<Channel, F
         }
     }
     Err(interrupted(format!(
-        "nothing was changed: {} has the most of the log and can't be reached ({why}); give \
-         --endpoints of that member",
+        "nothing was changed: {} has the most recent log but is unreachable ({why}); point \
+         --endpoints at that member",
         member.name
     )))
 }
 
-/// The connection is remade by itself.
+/// Waits until the member serves under the new cluster ID. The channel reconnects automatically.
 async fn until_it_serves(channel: &Channel, cluster: u64) -> Result<(), Failure> {
     let begun = Instant::now();
     while begun.elapsed() < RESTART_TIME {
-        // Answered only by a member that has a leader.
+        // AuthStatus succeeds only on a member that has a leader.
         let mut client = AuthClient::new(channel.clone());
         if let Ok(Ok(status)) = timeout(ANSWER_TIME, client.auth_status(AuthStatusRequest {})).await
             && status.get_ref().header.is_some_and(|header| header.cluster_id == cluster)
@@ -149,8 +151,8 @@ async fn until_it_serves(channel: &Channel, cluster: u64) -> Result<(), Failure>
         sleep(POLL).await;
     }
     Err(interrupted(format!(
-        "the member was told to be a cluster of its own and does not serve after {} s: its log says \
-         why, and the command can be repeated",
+        "the member accepted the recovery but is not serving after {} s; check its log, then \
+         rerun the command",
         RESTART_TIME.as_secs()
     )))
 }
@@ -158,7 +160,7 @@ async fn until_it_serves(channel: &Channel, cluster: u64) -> Result<(), Failure>
 const HEADINGS: [&str; 8] =
     ["REGION", "MEMBER", "ROLE", "LOG", "COMMITTED", "APPLIED", "REVISION", "NO LEADER FOR"];
 
-/// The report, or what was done after it.
+/// Formats the survivor report, or the result if `recovery` is set.
 fn shown(
     report: &RegionsForceRecoverResponse,
     recovery: Option<Recovery>,
@@ -217,15 +219,15 @@ fn summary(report: &RegionsForceRecoverResponse, newest: &MemberLeft) -> String 
     )
 }
 
-/// Names witnesses that answer and have more than the member that would go on: they can't go on
-/// themselves, as they hold no keys.
+/// Warns about reachable witnesses whose log is ahead of the chosen member's. A witness cannot be
+/// chosen because it holds no keys.
 fn beyond(report: &RegionsForceRecoverResponse, newest: &MemberLeft) -> String {
     let end = |member: &MemberLeft| member.log.map(|log| (log.last_term, log.last_index));
     let more = report.members.iter().filter(|member| end(member) > end(newest));
     let sentence = |member: &MemberLeft| {
         format!(
-            "{}, a witness, has entries that {} lacks: what was acknowledged among them is lost, unless \
-             a lost member comes back\n",
+            "{}, a witness, has entries that {} lacks: any acknowledged writes among them are \
+             lost unless a lost member returns\n",
             member.name, newest.name
         )
     };
@@ -258,7 +260,7 @@ fn done(
 #[serde(rename_all = "camelCase")]
 struct ReportJson<'a> {
     members: Vec<MemberJson<'a>>,
-    /// Id of the member that has the most of the log.
+    /// ID of the member with the most recent log.
     newest: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     recovery: Option<RecoveryJson>,
@@ -378,8 +380,8 @@ westeurope  m1      voter  no answer    -          -        -         -
         report.members[0].log = Some(more);
         let said = summary(&report, newest(&report).unwrap());
         assert!(said.ends_with(
-            "m1, a witness, has entries that m2 lacks: what was acknowledged among them is lost, unless \
-             a lost member comes back\n"
+            "m1, a witness, has entries that m2 lacks: any acknowledged writes among them are \
+             lost unless a lost member returns\n"
         ));
     }
 

@@ -1,4 +1,4 @@
-//! Regions as tables and as JSON.
+//! Table and JSON output of `orrery region`.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) enum Format {
     Table,
 }
 
-/// With Azure's words, where it has them.
+/// The region policy, with Azure's field names where they exist.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct AccountJson<'a> {
@@ -55,7 +55,7 @@ struct RulesJson<'a> {
 #[serde(rename_all = "camelCase")]
 struct LocationJson<'a> {
     location_name: &'a str,
-    /// None for a region that has members and is not in the account.
+    /// `None` for a region that has members but is not in the policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     failover_priority: Option<u32>,
     offline: bool,
@@ -87,7 +87,7 @@ struct LeaderJson<'a> {
 
 const HEADINGS: [&str; 7] = ["REGION", "PRIORITY", "STATE", "MEMBER", "ZONE", "ROLE", "LAG"];
 
-/// Shown where there is nothing to say.
+/// Placeholder for an empty cell.
 pub(super) const NONE: &str = "-";
 
 impl Format {
@@ -112,7 +112,7 @@ impl Format {
         }
     }
 
-    /// An account after a change, and how long that took.
+    /// Formats the policy after a change, with the time that the change took.
     pub(super) fn account(self, account: &Account, took: Duration) -> Result<String, Failure> {
         match self {
             Format::Json => json(&AccountJson {
@@ -140,14 +140,14 @@ fn location(location: &Location) -> LocationJson<'_> {
     }
 }
 
-/// A region of the account, or another one that has members.
+/// A region that is in the policy or has members.
 struct Region<'a> {
     name: &'a str,
     location: Option<&'a Location>,
     members: Vec<&'a RegionMember>,
 }
 
-/// By priority, those that are not in the account last.
+/// Returns the regions by priority, followed by those not in the policy.
 fn regions(shown: &RegionsShowResponse) -> Vec<Region<'_>> {
     let locations = shown.account.iter().flat_map(|account| &account.locations);
     let mut regions: Vec<Region<'_>> = Vec::new();
@@ -218,8 +218,8 @@ impl Region<'_> {
 
 fn summary(shown: &RegionsShowResponse) -> String {
     let leader = match (shown.leader, shown.leader_region.as_str()) {
-        (0, _) => "nobody leads".to_owned(),
-        (_, "") => "the leader does not say where it stands".to_owned(),
+        (0, _) => "no leader".to_owned(),
+        (_, "") => "the leader has no region".to_owned(),
         (_, region) => format!("leader region {region}"),
     };
     let rules = shown.account.as_ref().map(|account| {
@@ -232,7 +232,7 @@ fn summary(shown: &RegionsShowResponse) -> String {
             after.unwrap_or_default()
         )
     });
-    let none = "no account: `orrery region configure` makes one".to_owned();
+    let none = "no region policy: create one with `orrery region configure`".to_owned();
     format!("{leader}; {}\n", rules.unwrap_or(none))
 }
 
@@ -293,7 +293,7 @@ fn write_region(account: &Account) -> &str {
     online.map_or(NONE, |location| &location.location_name)
 }
 
-/// As they are given: `eastus=0, westeurope=1`.
+/// Formats the priorities as `eastus=0, westeurope=1`.
 fn priorities(account: &Account) -> String {
     let priority = |it: &Location| {
         let offline = if it.offline { " (offline)" } else { "" };

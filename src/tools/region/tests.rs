@@ -1,4 +1,4 @@
-//! The command line's words and formats.
+//! Tests of argument parsing and output of `orrery region`.
 
 use super::*;
 use base::proto::region::{RegionMember, RegionsShowResponse, RegionsTiming, Role};
@@ -54,8 +54,8 @@ fn a_wrong_command_line_is_refused_in_one_line() {
         assert_eq!(refused, message, "{words}");
         assert_eq!(refused.lines().count(), 1);
     }
-    check("set-priorities eastus", "\"eastus\" is no REGION=PRIORITY, such as eastus=0");
-    check("set-priorities eastus=x", "\"eastus=x\" is no REGION=PRIORITY, such as eastus=0");
+    check("set-priorities eastus", "\"eastus\" is not REGION=PRIORITY, such as eastus=0");
+    check("set-priorities eastus=x", "\"eastus=x\" is not REGION=PRIORITY, such as eastus=0");
     check("configure", "configure needs --locations, --enable-automatic-failover or --failback");
     check("list --endpoint", "unknown flag: --endpoint; did you mean \"--endpoints\"?");
     check("ofline eastus", "unknown command \"ofline\"; did you mean \"offline\"?");
@@ -148,9 +148,9 @@ fn a_region_is_added_behind_all_others_and_taken_out_from_anywhere() {
     assert_eq!(with(Ask::Remove("westus".into()), account()), Ok(one));
     let refused = |asked: Result<Vec<Location>, Failure>| asked.unwrap_err().message;
     let unknown = refused(with(Ask::Remove("mars".into()), account()));
-    assert_eq!(unknown, "region mars is not in the account");
+    assert_eq!(unknown, "region mars is not in the policy");
     let again = with(Ask::Add("eastus".to_owned()), account()).unwrap_err().message;
-    assert_eq!(again, "region eastus is in the account already");
+    assert_eq!(again, "region eastus is already in the policy");
     let none = refused(with(Ask::Add("japan".into()), None));
-    assert_eq!(none, "there is no account of regions yet; `orrery region configure` makes one");
+    assert_eq!(none, "there is no region policy yet; create one with `orrery region configure`");
 }

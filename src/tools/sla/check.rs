@@ -1,18 +1,19 @@
-//! Whether each read saw what its level promises, from what clients saw and when.
+//! Checks each read against its consistency level, using only client observations.
 //!
-//! A key is a register with one writer, which writes 1, 2, 3, … and begins a write only when the
-//! one before is acknowledged; after a write of unknown outcome the key is left alone. So its
-//! history is known but for its last write:
+//! Each key is a single-writer register. The writer writes 1, 2, 3, … and starts a write only after
+//! the previous one is acknowledged; after a write with an unknown outcome it abandons the key. The
+//! key's history is therefore known except for its last write. The rules are:
 //!
-//! - *strong*: at least the greatest counter that was acknowledged before the read was sent, and
-//!   at least the revision of any strong read that was answered before that, in any region;
-//! - *bounded*: at least the greatest that was acknowledged when the read was sent, less the bound;
-//! - *session*: the revision of the answer is at least that of the token that was sent along, and
-//!   revisions never go back either;
-//! - *prefix*: revisions never go back for a client that stays with one member, from one answer to
-//!   the next request, as long as that member runs: one that was killed begins again a bit before
-//!   what it had told;
-//! - *eventual*, and all others: nothing that was never written, or written only afterwards.
+//! - *strong*: the counter is at least the highest one acknowledged before the read was sent, and
+//!   the revision is at least that of any strong read completed by then, in any region;
+//! - *bounded*: the counter is at least the highest one acknowledged by the send time minus the
+//!   staleness bound;
+//! - *session*: the revision is at least that of the request's session token, and never decreases;
+//! - *prefix*: the revision never decreases between a response and a later request to the same
+//!   member, unless that member restarts: a killed member resumes slightly behind what it had
+//!   served;
+//! - *eventual*, and all other levels: the read never returns a value that had not been written
+//!   yet.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,32 +22,32 @@ use serde::Serialize;
 use super::probe::{Act, Outcome, Probe};
 use base::types::Level;
 
-/// A read that broke its level's promise.
+/// A read that violated its consistency level.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Violation {
     pub(crate) level: Level,
-    /// As a place in the run's list.
+    /// Index into the run's regions.
     pub(crate) region: usize,
     /// When the read was sent, in nanoseconds.
     pub(crate) sent: u64,
     pub(crate) text: String,
 }
 
-/// What is known of a key's writes, in the order of their counters: the first is counter 1.
+/// Start and acknowledgement times of a key's writes, in counter order from 1.
 #[derive(Clone, Debug, Default)]
 struct Register {
     began: Vec<u64>,
-    /// When each was acknowledged; the last one may never have been.
+    /// The last write may have no acknowledgement.
     acknowledged: Vec<u64>,
 }
 
 impl Register {
-    /// The greatest counter acknowledged before `time`.
+    /// Returns the highest counter acknowledged before `time`.
     fn acknowledged_before(&self, time: u64) -> u64 {
         self.acknowledged.partition_point(|at| *at < time) as u64
     }
 
-    /// The greatest counter whose write had begun at `time`.
+    /// Returns the highest counter whose write had started at `time`.
     fn begun_at(&self, time: u64) -> u64 {
         self.began.partition_point(|at| *at <= time) as u64
     }
@@ -56,7 +57,7 @@ impl Register {
 pub(crate) struct Registers(Vec<Register>);
 
 impl Registers {
-    /// `probes` in any order.
+    /// Collects the writes from `probes`, which may be in any order.
     pub(crate) fn of(probes: &[Probe], keys: usize) -> Registers {
         let mut writes: Vec<&Probe> =
             probes.iter().filter(|probe| probe.act == Act::Write).collect();
@@ -72,8 +73,8 @@ impl Registers {
         Registers(registers)
     }
 
-    /// When the writes that are lost were acknowledged: `last` are the counters that a strong read
-    /// found in each key when all was over, `None` for a key that could not be read.
+    /// Returns the acknowledgement times of lost writes. `last` holds each key's counter from the
+    /// final strong read, or `None` if the key could not be read.
     pub(crate) fn lost(&self, last: &[Option<u64>]) -> Vec<u64> {
         let lost = |(register, found): (&Register, &Option<u64>)| {
             let found = found.map_or(usize::MAX, |found| found as usize);
@@ -83,7 +84,7 @@ impl Registers {
     }
 }
 
-/// Every read that broke its promise, in the order in which they were sent.
+/// Returns all violations, ordered by send time.
 pub(crate) fn violations(
     probes: &[Probe],
     registers: &Registers,
@@ -103,10 +104,10 @@ pub(crate) fn violations(
     let mut clients: BTreeMap<_, Vec<&Probe>> = BTreeMap::new();
     for (probe, level, _) in reads {
         let client = match level {
-            // Another member may be behind the one before.
+            // Monotonic only per member, because another member may lag.
             Level::Prefix => (level, probe.region, probe.member, failures.before(probe)),
             Level::Session => (level, probe.region, 0, 0),
-            // What one client has seen, none misses afterwards.
+            // Monotonic across all clients.
             Level::Strong => (level, 0, 0, 0),
             Level::Eventual | Level::Bounded => continue,
         };
@@ -119,8 +120,8 @@ pub(crate) fn violations(
     found
 }
 
-/// When each member has failed a read that it can answer alone, in the order of time: one that runs
-/// answers those even while it is cut off.
+/// Sorted times at which each member failed a local read. These indicate restarts, because a
+/// running member serves local reads even when partitioned.
 struct Failures(BTreeMap<(usize, usize), Vec<u64>>);
 
 impl Failures {
@@ -136,14 +137,14 @@ impl Failures {
         Failures(failures)
     }
 
-    /// How often the member that was asked had failed so before.
+    /// Returns how many local reads the probe's member had failed before the probe was sent.
     fn before(&self, probe: &Probe) -> usize {
         let ended = self.0.get(&(probe.region, probe.member));
         ended.map_or(0, |ended| ended.partition_point(|at| *at < probe.sent))
     }
 }
 
-/// A read that was answered in time, with its level and what it was told.
+/// Returns the level and counter of a successful read.
 fn read(probe: &Probe) -> Option<(&Probe, Level, u64)> {
     let Act::Read(level) = probe.act else { return None };
     probe.counter.filter(|_| probe.is_done()).map(|counter| (probe, level, counter))
@@ -153,7 +154,7 @@ fn violation(probe: &Probe, level: Level, text: String) -> Violation {
     Violation { level, region: probe.region, sent: probe.sent, text }
 }
 
-/// What is wrong with a read by itself.
+/// Checks one read against its register and describes any violation.
 fn alone(
     probe: &Probe,
     level: Level,
@@ -179,14 +180,14 @@ fn alone(
     }
     match (level, probe.token, probe.revision) {
         (Level::Session, Some(token), Some(revision)) if revision < token => {
-            Some(format!("revision {revision} was answered where {token} was asked for"))
+            Some(format!("got revision {revision}, requested at least {token}"))
         }
         _ => None,
     }
 }
 
-/// The answers to a client, in the order in which it asked, whose revision is less than one that it
-/// had been told before it asked.
+/// Finds reads that returned a lower revision than the client had seen before sending them. `sent`
+/// must be in send order.
 fn backwards(sent: &[&Probe], level: Level) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut ended = sent.to_vec();
@@ -198,7 +199,7 @@ fn backwards(sent: &[&Probe], level: Level) -> Vec<Violation> {
             next += 1;
         }
         if let Some(revision) = probe.revision.filter(|revision| *revision < greatest) {
-            let text = format!("revision {revision} was answered after {greatest}");
+            let text = format!("got revision {revision} after {greatest}");
             found.push(violation(probe, level, text));
         }
     }
@@ -277,23 +278,23 @@ mod tests {
     fn a_session_is_answered_at_its_token_or_later() {
         let asked = |token| Probe { token: Some(token), ..read_at(Level::Session, 200, 1) };
         check(vec![asked(1)], &[]);
-        check(vec![asked(2)], &["revision 1 was answered where 2 was asked for"]);
+        check(vec![asked(2)], &["got revision 1, requested at least 2"]);
     }
 
     #[test]
     fn a_prefix_never_goes_back() {
         let at =
             |sent, revision| Probe { revision: Some(revision), ..read_at(Level::Prefix, sent, 0) };
-        // Two under way at a time may be answered in any order.
+        // Concurrent reads may complete in any order.
         check(vec![at(0, 7), at(5, 6), at(30, 7)], &[]);
-        check(vec![at(0, 7), at(30, 6)], &["revision 6 was answered after 7"]);
+        check(vec![at(0, 7), at(30, 6)], &["got revision 6 after 7"]);
         let (elsewhere, another) =
             (Probe { region: 1, ..at(30, 6) }, Probe { member: 1, ..at(30, 6) });
         check(vec![at(0, 7), elsewhere, another], &[]);
-        // The member was killed, and has started again.
+        // The member was killed and restarted.
         let failed = Probe { outcome: Outcome::Failed, revision: None, ..at(15, 0) };
         check(vec![at(0, 7), failed.clone(), at(30, 6)], &[]);
-        let backwards = &["revision 5 was answered after 6"];
+        let backwards = &["got revision 5 after 6"];
         check(vec![at(0, 7), failed, at(30, 6), at(50, 5)], backwards);
     }
 
@@ -305,7 +306,7 @@ mod tests {
             ..read_at(Level::Strong, sent, 0)
         };
         check(vec![at(0, 0, 7), at(1, 5, 6), at(1, 30, 7)], &[]);
-        check(vec![at(0, 0, 7), at(1, 30, 6)], &["revision 6 was answered after 7"]);
+        check(vec![at(0, 0, 7), at(1, 30, 6)], &["got revision 6 after 7"]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! A run in one picture, for a page that has no room for more: which requests from each region were
-//! answered, which late, and which failed, with what was broken behind them.
+//! A compact SVG timeline of a run: successful, slow and failed requests per region, with faults
+//! shaded in the background.
 
 use std::fmt::Write as _;
 
@@ -16,48 +16,48 @@ use super::{
 };
 use base::types::Level;
 
-/// It has its own background, so that it can be read wherever it is shown.
+/// The style includes a background, so that the image is legible on any page.
 const STYLE: &str = include_str!("diagram.css");
 
 const ROW: f64 = 13.0;
-/// From one row to the next, and from one region to the next besides.
+/// Row pitch, and the extra space between regions.
 const STEP: f64 = 16.0;
 const BETWEEN: f64 = 7.0;
-/// For the names of faults.
+/// Space for fault labels.
 const TOP: f64 = 34.0;
-/// For the axis; the legend comes below it.
+/// Space for the axis, above the legend.
 const AXIS: f64 = 26.0;
-/// Of a line of text.
+/// Height of a line of text.
 const LINE: f64 = 18.0;
-/// Left and right of everything.
+/// Left and right margin.
 const MARGIN: f64 = 16.0;
-/// Width of a letter, on average.
+/// Average character width.
 const LETTER: f64 = 6.6;
 
-/// How many windows a row has.
+/// Windows per row.
 const WINDOWS: f64 = 170.0;
 
-/// With more faults than this, none is named.
+/// With more faults than this, none is labeled.
 const NAMED: usize = 6;
 
-/// An answer that took longer is one that people notice.
+/// Latency above which a request is drawn as slow.
 const LATE: u64 = NANOS;
 
-/// The rows of each region; one without requests is left out.
+/// Rows drawn for each region, if the run has such requests.
 const ROWS: [(Act, &str); 2] = [(Act::Write, "writes"), (Act::Read(Level::Prefix), "reads")];
 
-/// For which screens.
+/// Target screen width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Width {
     Broad,
-    /// Of phones.
+    /// For phones.
     Narrow,
 }
 
-/// Where things are, in pixels.
+/// Layout, in pixels.
 struct Layout {
     width: f64,
-    /// Where time begins, right of the names, and ends.
+    /// Left and right ends of the time axis.
     left: f64,
     right: f64,
     /// Lines of text above the rows of a server.
@@ -66,7 +66,7 @@ struct Layout {
     end: f64,
 }
 
-/// How the requests of a window went, as shares of all.
+/// Shares of slow and failed requests in a window.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Window {
     late: f64,
@@ -89,14 +89,14 @@ impl Layout {
         self.left + (seconds / self.end).clamp(0.0, 1.0) * (self.right - self.left)
     }
 
-    /// Of all that is shown of a run.
+    /// Returns the height of one run.
     fn height(&self, history: &History) -> f64 {
         let region = rows(history).count() as f64 * STEP + BETWEEN;
         self.heading * LINE + 20.0 + history.run.regions.len() as f64 * region
     }
 }
 
-/// Runs under the same faults, one above the other.
+/// Renders runs under the same faults, stacked vertically.
 pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
     let end = runs.iter().map(|(history, _)| history.run.seconds).fold(1.0, f64::max);
     let layout = width.layout(end);
@@ -126,7 +126,7 @@ pub(crate) fn svg(runs: &[(&History, &Summary)], width: Width) -> String {
     )
 }
 
-/// What is shown of each region.
+/// Returns the rows to draw for each region.
 fn rows(history: &History) -> impl Iterator<Item = &'static (Act, &'static str)> {
     ROWS.iter().filter(|(act, _)| history.run.acts.contains(act))
 }
@@ -135,7 +135,7 @@ fn title(runs: &[(&History, &Summary)]) -> String {
     let servers: Vec<&str> = runs.iter().map(|(history, _)| history.run.server.as_str()).collect();
     let faults = runs.first().map(|(history, _)| history.run.faults.as_slice()).unwrap_or_default();
     let happened = match faults {
-        [] => "nothing broken".to_owned(),
+        [] => "no faults".to_owned(),
         [fault] => fault.name(),
         faults => format!("{} faults", faults.len()),
     };
@@ -157,7 +157,7 @@ fn faults(svg: &mut String, faults: &[Fault], layout: &Layout, bottom: f64) {
             escape(&name),
         );
         let (middle, half) = (f64::midpoint(from, to), name.chars().count() as f64 * LETTER / 2.0);
-        // Only names for which there is room.
+        // Draw only labels that fit.
         if faults.len() <= NAMED && middle - half >= free && middle + half <= layout.width {
             let _ = writeln!(
                 svg,
@@ -187,7 +187,7 @@ fn heading(svg: &mut String, summary: &Summary, layout: &Layout, top: f64) {
     );
 }
 
-/// Returns where the next one begins.
+/// Draws one region and returns the top of the next.
 fn region(svg: &mut String, history: &History, place: usize, layout: &Layout, mut top: f64) -> f64 {
     let name = history.run.regions.get(place).map(|region| region.name.as_str());
     let room = ((layout.left - 8.0 * LETTER - MARGIN) / LETTER) as usize;
@@ -203,7 +203,7 @@ fn region(svg: &mut String, history: &History, place: usize, layout: &Layout, mu
         );
         let those = history.probes.iter().filter(|it| it.region == place && it.act == *act);
         let windows = windows(those, length);
-        // Later ones are drawn over earlier ones.
+        // Later layers cover earlier ones.
         let shares: [(&str, Share); 3] = [
             ("done", |_| 1.0),
             ("late", |window| window.late + window.failed),
@@ -220,10 +220,10 @@ fn region(svg: &mut String, history: &History, place: usize, layout: &Layout, mu
     top + BETWEEN
 }
 
-/// How much of a window's bar is drawn.
+/// Returns the filled fraction of a window's bar.
 type Share = fn(&Window) -> f64;
 
-/// Windows that went alike are one bar.
+/// Builds the bar path, merging equal adjacent windows.
 fn bars(windows: &[Window], share: Share, length: f64, layout: &Layout, bottom: f64) -> String {
     let (mut path, mut from) = (String::new(), 0);
     for run in windows.chunk_by(|one, other| one == other) {
@@ -262,7 +262,7 @@ fn windows<'a>(probes: impl Iterator<Item = &'a Probe>, length: f64) -> Vec<Wind
 
 fn axis(svg: &mut String, layout: &Layout, bottom: f64) {
     const STEPS: [f64; 10] = [1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0];
-    /// What a tick with its number needs.
+    /// Width of a tick and its label.
     const ROOM: f64 = 46.0;
     let most = (layout.right - layout.left) / ROOM;
     let step = STEPS.into_iter().find(|step| layout.end / step <= most);
@@ -284,13 +284,13 @@ fn axis(svg: &mut String, layout: &Layout, bottom: f64) {
     }
 }
 
-/// Returns where it ends.
+/// Draws the legend and returns its last baseline.
 fn legend(svg: &mut String, layout: &Layout, mut top: f64) -> f64 {
     const SWATCH: f64 = 24.0;
     let entries = [
-        ("done", "answered within 1 s"),
-        ("late", "later"),
-        ("failed", "failed, or not within 5 s"),
+        ("done", "succeeded within 1 s"),
+        ("late", "slower"),
+        ("failed", "failed or took over 5 s"),
     ];
     let mut x = MARGIN;
     for (class, name) in entries {

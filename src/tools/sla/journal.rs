@@ -1,4 +1,4 @@
-//! What was broken while a run lasted, as the processes that broke it noted.
+//! The fault journal, written by `orrery chaos` and read by `orrery sla`.
 
 use std::{
     fs::{self, OpenOptions},
@@ -12,17 +12,18 @@ use serde::{Deserialize, Serialize};
 use super::run::Fault;
 use crate::cluster_dir::Output;
 
-/// In the directory of `orrery up`; a line when a fault begins, and the same with its end.
+/// File name in the cluster directory. A fault has one line when it starts, repeated with the end
+/// time when it ends.
 pub(crate) const JOURNAL: &str = "faults.jsonl";
 
-/// A fault by this machine's wall clock.
+/// A fault, timed by the local wall clock.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Entry {
     pub(crate) what: String,
     pub(crate) target: String,
     pub(crate) from_unix_ms: u64,
-    /// `None` while it lasts.
+    /// `None` while the fault is active.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) until_unix_ms: Option<u64>,
     #[serde(default)]
@@ -37,7 +38,7 @@ pub(crate) fn note(output: &Output, entry: &Entry) -> anyhow::Result<()> {
     written.with_context(|| path.display().to_string())
 }
 
-/// Ends all faults that are open: the processes that should have noted their ends are gone.
+/// Ends all open faults, after the workers that should have done so have died.
 pub(crate) fn end_all(output: &Output, at_unix_ms: u64) -> anyhow::Result<()> {
     for entry in read(output)?.into_iter().filter(|entry| entry.until_unix_ms.is_none()) {
         note(output, &Entry { until_unix_ms: Some(at_unix_ms), ..entry })?;
@@ -45,12 +46,12 @@ pub(crate) fn end_all(output: &Output, at_unix_ms: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The faults that touched a run that began at `began` and lasted this many seconds.
+/// Returns the faults that overlap a run that began at `start` and lasted `seconds`.
 pub(crate) fn during(output: &Output, began: Duration, seconds: f64) -> anyhow::Result<Vec<Fault>> {
     Ok(faults(read(output)?, began.as_secs_f64(), seconds))
 }
 
-/// Whether something is broken, or its end was never noted.
+/// Returns whether any fault has no recorded end.
 pub(crate) fn has_open_ends(output: &Output) -> anyhow::Result<bool> {
     Ok(read(output)?.iter().any(|entry| entry.until_unix_ms.is_none()))
 }
@@ -67,7 +68,7 @@ fn read(output: &Output) -> anyhow::Result<Vec<Entry>> {
     Ok(completed(entries.with_context(about)?))
 }
 
-/// Each fault once: the line with its end takes the place of the one with its beginning.
+/// Merges each fault's start and end lines into one entry.
 fn completed(lines: Vec<Entry>) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     for line in lines {
@@ -89,8 +90,8 @@ fn faults(entries: Vec<Entry>, began: f64, seconds: f64) -> Vec<Fault> {
         what: entry.what,
         target: entry.target,
         from: since(entry.from_unix_ms),
-        // What is still broken lasts until the end. With a clock that was set back, nothing ends
-        // before it began.
+        // An open fault lasts until the end of the run. The end is clamped to the start in case the
+        // clock was set back.
         until: entry.until_unix_ms.map_or(seconds, |until| since(until.max(entry.from_unix_ms))),
         lost_regions: entry.lost_regions,
     });

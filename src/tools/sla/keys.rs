@@ -1,21 +1,21 @@
-//! The keys that probers write: registers with one writer each.
+//! Allocates the keys that probers write. Each key is a single-writer register.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rand::{Rng, seq::IndexedRandom};
 
-/// Prefix of all keys of probes.
+/// Prefix of all probe keys.
 pub(crate) const PREFIX: &str = "orrery-sla/";
 
-/// A key that is not being written.
+/// A key without a write in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Free {
     pub(crate) key: usize,
-    /// What is to be written next.
+    /// The next value to write.
     pub(crate) counter: u64,
 }
 
-/// All keys of a run, by their places in the order in which they were made.
+/// The keys of a run, numbered in creation order.
 #[derive(Debug)]
 pub(crate) struct Keys {
     run: String,
@@ -25,14 +25,14 @@ pub(crate) struct Keys {
 #[derive(Debug)]
 struct State {
     made: usize,
-    /// Keys of each region that wait for their next write, the longest first.
+    /// Idle keys of each region, least recently written first.
     free: Vec<std::collections::VecDeque<Free>>,
-    /// Keys that are written from time to time, and read.
+    /// Keys that have not been retired.
     active: Vec<usize>,
 }
 
 impl Keys {
-    /// `run` tells the keys of one run from those of others.
+    /// Creates an empty key set. `run` makes its key names unique.
     pub(crate) fn new(run: &str, regions: usize) -> Keys {
         let free = vec![std::collections::VecDeque::new(); regions];
         let state = State { made: 0, free, active: Vec::new() };
@@ -47,8 +47,8 @@ impl Keys {
         self.lock().made
     }
 
-    /// A key for a write from a region: of those that are free the one that has been for the
-    /// longest, once the region has `wanted` of them, so that many keys are written in turns.
+    /// Returns a key for a write from `region`. Creates new keys until the region has `pool` idle
+    /// ones, then reuses the least recently written, so that writes rotate over many keys.
     pub(crate) fn take(&self, region: usize, wanted: usize) -> Free {
         let mut state = self.lock();
         let waiting = state.free.get(region).map_or(0, std::collections::VecDeque::len);
@@ -63,7 +63,7 @@ impl Keys {
         Free { key, counter: 1 }
     }
 
-    /// The write was acknowledged: the key may be written again.
+    /// Releases a key after its write was acknowledged.
     pub(crate) fn acknowledged(&self, region: usize, written: Free) {
         let next = Free { counter: written.counter + 1, ..written };
         if let Some(free) = self.lock().free.get_mut(region) {
@@ -71,18 +71,18 @@ impl Keys {
         }
     }
 
-    /// Its outcome is unknown: the key is left as it is, for good.
+    /// Retires a key permanently after a write with an unknown outcome.
     pub(crate) fn retire(&self, written: Free) {
         self.lock().active.retain(|key| *key != written.key);
     }
 
-    /// A key to read; `None` before the first write.
+    /// Returns a random key to read, or `None` if none is active.
     pub(crate) fn any(&self, random: &mut impl Rng) -> Option<usize> {
         self.lock().active.choose(random).copied()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // What is held is whole at every moment.
+        // The state is always consistent, so poisoning can be ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -98,7 +98,7 @@ mod tests {
         let second = keys.take(0, 1);
         assert_ne!(first.key, second.key);
         keys.acknowledged(0, first);
-        assert_eq!(keys.take(1, 1).counter, 1, "another region has keys of its own");
+        assert_eq!(keys.take(1, 1).counter, 1, "regions do not share keys");
         assert_eq!(keys.take(0, 1), Free { key: first.key, counter: 2 });
     }
 

@@ -1,4 +1,4 @@
-//! The report as one HTML file that needs nothing else.
+//! Renders the report as a self-contained HTML file.
 
 pub(super) mod objectives;
 mod plots;
@@ -19,7 +19,7 @@ use super::{
     summary::{HOUR, Summary},
 };
 
-/// The report of a run; `beside` is one of another server under the same faults.
+/// Renders the report of a run. `other` is another server's run under the same faults.
 pub(crate) fn html(
     (history, summary): (&History, &Summary),
     beside: Option<(&History, &Summary)>,
@@ -36,7 +36,7 @@ pub(crate) fn html(
     details(&mut body, history, summary);
     if let Some((history, summary)) = beside {
         let server = escape(&summary.run.server);
-        let _ = writeln!(body, "<details><summary>The same of {server}</summary>");
+        let _ = writeln!(body, "<details><summary>Details for {server}</summary>");
         details(&mut body, history, summary);
         body.push_str("</details>\n");
     }
@@ -67,14 +67,14 @@ fn header(html: &mut String, summary: &Summary) {
         .sum();
     let _ = writeln!(
         html,
-        "<p class=\"soft\">{} · {} requests in {} · {} of each kind a second from each region · \
-         {}</p>",
+        "<p class=\"soft\">{} · {} requests in {} · {} per second of each kind from each region \
+         · {}</p>",
         escape(&began(run.began_unix_ms)),
         grouped(requests),
         Unit::Latency.show(run.seconds.round()),
         Unit::Count.show(run.rate),
         match run.faults.len() {
-            0 => "nothing broken".to_owned(),
+            0 => "no faults".to_owned(),
             1 => "1 fault".to_owned(),
             faults => format!("{faults} faults"),
         }
@@ -87,9 +87,9 @@ fn header(html: &mut String, summary: &Summary) {
     let reads: u64 = summary.consistency.iter().map(|level| level.reads).sum();
     let _ = writeln!(
         html,
-        "<section class=\"banner {class}\"><div class=\"verdict {class}\">{word}</div>\n\
-         <p>{} of {} reads broke the promise of their level; {} acknowledged writes were lost{}.\
-         </p></section>",
+        "<section class=\"banner {class}\"><div class=\"verdict {class}\">{word}</div>\n<p>{} of \
+         {} reads violated their consistency level; {} acknowledged writes were \
+         lost{}.</p></section>",
         grouped(violations),
         grouped(reads),
         grouped(run.lost),
@@ -105,7 +105,7 @@ fn began(unix_ms: u64) -> String {
     at.map_or_else(String::new, |at| at.format("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
 
-/// How far regions are from each other.
+/// Renders the matrix of round-trip times between regions.
 fn round_trips(html: &mut String, summary: &Summary) {
     let run = &summary.run;
     if run.round_trips_ms.is_empty() {
@@ -129,7 +129,7 @@ fn round_trips(html: &mut String, summary: &Summary) {
         };
         let _ = write!(html, "<tr><th scope=\"row\">{}{priority}</th>", escape(&region.name));
         for time in times {
-            // The farther, the stronger the colour.
+            // Color intensity grows with the round-trip time.
             let share = 8.0 + 40.0 * time / longest;
             let _ = match *time > 0.0 {
                 true => write!(
@@ -165,7 +165,7 @@ fn rows(html: &mut String, summary: &Summary) {
         .iter()
         .map(|row| {
             vec![
-                row.region.as_deref().map_or("<em>all that survived</em>".to_owned(), escape),
+                row.region.as_deref().map_or("<em>surviving regions</em>".to_owned(), escape),
                 row.act.to_string(),
                 grouped(row.tally.done),
                 grouped(row.tally.failed),
@@ -181,19 +181,19 @@ fn rows(html: &mut String, summary: &Summary) {
     table(html, &columns, &cells);
     if summary.run.seconds < HOUR as f64 {
         html.push_str(
-            "<p class=\"soft\">The run was shorter than the hour that agreements count \
-             by: its one hour is as long as the run.</p>\n",
+            "<p class=\"soft\">The run was shorter than the SLA's one-hour window, so the hourly \
+             figures cover the whole run.</p>\n",
         );
     }
 }
 
-/// Shown to a thousandth, and never rounded up to 100.
+/// Formats a percentage with 3 decimals, never rounding up to 100.
 pub(crate) fn per_cent(value: f64) -> String {
     let floor = (value * 1000.0).floor() / 1000.0;
     if floor >= 100.0 { "100 %".to_owned() } else { format!("{floor:.3} %") }
 }
 
-/// The rate of failure in per cent that leaves what was seen a chance of one in twenty.
+/// Formats the 95% upper bound of the failure rate, in percent.
 pub(crate) fn failures(at_most: Option<f64>) -> String {
     at_most.map_or("–".to_owned(), |rate| format!("{rate:.4} %"))
 }
@@ -228,11 +228,11 @@ fn faults(html: &mut String, summary: &Summary) {
         })
         .collect();
     if cells.is_empty() {
-        html.push_str("<p>Nothing was broken.</p>\n");
+        html.push_str("<p>No faults were injected.</p>\n");
         return;
     }
     gaps(html, summary);
-    html.push_str("<details><summary>Each of them</summary>\n");
+    html.push_str("<details><summary>Individual faults</summary>\n");
     table(html, &columns, &cells);
     html.push_str("</details>\n");
 }
@@ -265,7 +265,7 @@ fn violations(html: &mut String, summary: &Summary) {
     if summary.violations.is_empty() {
         return;
     }
-    html.push_str("<h2>Broken promises</h2>\n");
+    html.push_str("<h2>Consistency violations</h2>\n");
     let columns = [
         Column::Number("at (s)"),
         Column::Text("from"),
@@ -288,20 +288,19 @@ fn violations(html: &mut String, summary: &Summary) {
     table(html, &columns, &cells);
 }
 
-/// What the numbers mean, for those who want to object.
+/// Renders the methodology section.
 fn how(html: &mut String, summary: &Summary) {
     let bound = Unit::Latency.show(summary.run.max_staleness_ms as f64 / 1000.0);
     let _ = writeln!(
         html,
-        "<h2>How it was counted</h2>\n<p>Each region has clients that ask its own members, in \
-         an open loop: a request is sent when it is due, its latency counts from then, and \
-         nothing is retried. It has failed if it got an error or took more than 5 s; what is \
-         refused for what it asked does not count. Availability is 100 % less the mean error \
-         rate of all minutes (hours), as Cosmos DB's agreement has it. P99 is the nearest \
-         rank. Writers write counters to keys of their own, and every read is checked against \
-         what was acknowledged before: bounded reads asked for {bound} at most. All regions \
-         are on one machine and share its processors and disk; between them is the delay of \
-         the table above, not a network.</p>"
+        "<h2>Methodology</h2>\n<p>Clients in each region query that region's members in an open \
+         loop: a request is sent when it is due, its latency counts from then, and it is never \
+         retried. A request fails if it returns an error or takes more than 5 s; client errors \
+         are excluded. Availability is 100 % minus the mean error rate per minute (or hour), as \
+         in the Cosmos DB SLA. P99 uses the nearest rank. Each writer writes counters to its own \
+         keys, and every read is checked against the writes acknowledged before it; bounded reads \
+         allow a staleness of {bound}. All regions run on one machine and share its CPUs and \
+         disk; the delays in the table above are simulated.</p>"
     );
 }
 

@@ -1,4 +1,4 @@
-//! What a prober asked and how it ended.
+//! The record of one probe request and its outcome.
 
 use std::{fmt, time::Duration};
 
@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use base::types::Level;
 
-/// A request that has taken longer has failed, whatever answer comes later: Cosmos DB's rule.
+/// A request that takes longer counts as failed even if it succeeds later, as in the Cosmos DB SLA.
 pub(crate) const FAILED_AFTER: Duration = Duration::from_secs(5);
 
-/// How late timers may be: they go by milliseconds, and so does the kernel's wait behind them.
+/// Tolerated timer delay. Both the timer and the kernel wait behind it have millisecond
+/// granularity.
 const TIMER_NANOS: u64 = 2_000_000;
 
-/// What is probed.
+/// A probed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Act {
@@ -29,52 +30,51 @@ impl fmt::Display for Act {
     }
 }
 
-/// How a request counts.
+/// The outcome of a request for SLA purposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Outcome {
-    /// Within [`FAILED_AFTER`].
+    /// Succeeded within [`TIMEOUT`].
     Done,
-    /// An error, or too late.
+    /// Returned an error or timed out.
     Failed,
-    /// Refused for what was asked: it says nothing of the service, and does not count.
+    /// A client error, which does not count against the service.
     Excluded,
 }
 
 /// One request. Times are nanoseconds since the run began, by the prober's monotonic clock.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Probe {
-    /// Where it was asked, as a place in the run's list of regions.
+    /// Index of the client's region in the run.
     pub(crate) region: usize,
-    /// Which of the region's members was asked.
+    /// Index of the target among the region's members.
     #[serde(default)]
     pub(crate) member: usize,
     pub(crate) act: Act,
-    /// The key, as a place in the run's list of keys.
+    /// Index of the key in the run.
     pub(crate) key: usize,
-    /// When it was to be sent; latency counts from here.
+    /// Scheduled send time, from which latency is measured.
     pub(crate) due: u64,
     pub(crate) sent: u64,
     pub(crate) ended: u64,
     pub(crate) outcome: Outcome,
-    /// The counter that was written or read; 0 for a key that is not there. `None` where a read
-    /// has told nothing.
+    /// The counter written or read; 0 for a missing key, and `None` for a failed read.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) counter: Option<u64>,
-    /// Of the answer's header.
+    /// Revision in the response header.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) revision: Option<i64>,
-    /// The least revision that a session read asked for.
+    /// Minimum revision requested by a session read.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) token: Option<i64>,
-    /// Code and text of what went wrong.
+    /// Status code and message of a failure.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) error: Option<String>,
 }
 
 impl Probe {
-    /// From when it was due, so that a prober that is held up hides nothing. What its timer alone
-    /// is late by is not the service's fault.
+    /// Returns the latency from the scheduled send time, which avoids coordinated omission. A delay
+    /// within the timer tolerance is not charged to the service.
     pub(crate) fn took(&self) -> u64 {
         let is_timer = self.sent.saturating_sub(self.due) <= TIMER_NANOS;
         self.ended.saturating_sub(if is_timer { self.sent } else { self.due })
@@ -84,7 +84,7 @@ impl Probe {
         self.outcome == Outcome::Done
     }
 
-    /// Whether it was turned away because there was too much to do: Cosmos DB answers 429.
+    /// Returns whether the request was throttled, the equivalent of Cosmos DB's 429.
     pub(crate) fn is_throttled(&self) -> bool {
         let error = self.error.as_deref().filter(|_| self.outcome == Outcome::Failed);
         error.is_some_and(|error| error.starts_with("ResourceExhausted"))

@@ -1,7 +1,8 @@
-//! Probes of one region: an open loop at a stated rate, no retries.
+//! Probes one region in an open loop at a fixed rate, without retries.
 //!
-//! Each request is sent when it is due, whether or not earlier ones were answered, and its latency
-//! counts from then: a service that stands still hides nothing by holding up its prober.
+//! Each request is sent on schedule whether or not earlier ones have completed, and its latency
+//! counts from the scheduled time. A stalled service therefore cannot hide latency by delaying the
+//! prober (coordinated omission).
 
 use std::{
     collections::HashMap,
@@ -31,27 +32,28 @@ use base::{
     types::Level,
 };
 
-/// Length of a value: agreements of this kind speak of requests of 1 KB.
+/// Value size, within the 1 KB requests that such SLAs assume.
 const VALUE_BYTES: usize = 256;
 
-/// Keys that each region writes in turns.
+/// Number of keys over which each region rotates its writes.
 const KEYS: usize = 16;
 
-/// What to ask for, how often, and for how long.
+/// The operations, rate and duration of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) acts: Vec<Act>,
-    /// Requests of each act, per second.
+    /// Requests per second of each operation.
     pub(crate) rate: f64,
     pub(crate) lasting: Duration,
-    /// What bounded reads ask for.
+    /// Staleness bound of bounded reads.
     pub(crate) max_staleness: Duration,
 }
 
-/// The members that clients of a region know. They use one until it fails them, then the next.
+/// The members that a region's clients use. They stay with one until it fails, then move to the
+/// next.
 pub(crate) struct Home {
     members: Vec<Channel>,
-    /// How often they have gone on to the next.
+    /// Number of moves so far.
     moves: AtomicUsize,
 }
 
@@ -64,29 +66,30 @@ impl Home {
         &self.members
     }
 
-    /// Goes on to the next, unless another client has done so since.
+    /// Moves to the next member, unless another client already has.
     fn leave(&self, moves: usize) {
         let _ = self.moves.compare_exchange(moves, moves + 1, Relaxed, Relaxed);
     }
 }
 
-/// Asks the members of its own region.
+/// Sends requests to the members of one region.
 #[derive(Clone)]
 pub(crate) struct Prober {
     pub(crate) region: usize,
     home: Arc<Home>,
     pub(crate) plan: Plan,
     pub(crate) keys: Arc<Keys>,
-    /// When the run began; all probers have the same.
+    /// Start of the run, shared by all probers.
     pub(crate) began: Instant,
     pub(crate) found: Arc<Mutex<Vec<Probe>>>,
-    /// Becomes true when no more is to be asked.
+    /// Set to true to stop sending.
     stop: watch::Receiver<bool>,
-    /// The greatest revision that the region's clients have been told by writes and session reads.
+    /// Session token: the highest revision that the region's writes and session reads have
+    /// returned.
     session: Arc<AtomicI64>,
 }
 
-/// What an answer said.
+/// The relevant fields of a response.
 struct Answered {
     revision: i64,
     counter: u64,
@@ -104,13 +107,14 @@ impl Prober {
         Prober { region, home, plan, keys, began, found, stop, session }
     }
 
-    /// Returns when the last answer is there or is not waited for any more.
+    /// Runs the probes and returns once all have completed or timed out.
     pub(crate) async fn run(self) {
         let period = Duration::from_secs_f64(1.0 / self.plan.rate);
         let acts = self.plan.acts.len().max(1) as u32;
         let mut under_way = tokio::task::JoinSet::new();
         for place in 0.. {
-            // Acts and regions take turns within a period, so that they do not wait for each other.
+            // Stagger operations and regions within a period, so that they do not queue behind each
+            // other.
             let act = self.plan.acts[place as usize % acts as usize];
             let shift = period / acts / 7 * (self.region as u32 % 7);
             let due = self.began + shift + period / acts * place;
@@ -167,7 +171,7 @@ impl Prober {
         let ended = Instant::now();
         let since = |at: Instant| (at - self.began).as_nanos() as u64;
         let (outcome, answered, error) = match answer {
-            Err(_) => (Outcome::Failed, None, Some("no answer in time".to_owned())),
+            Err(_) => (Outcome::Failed, None, Some("timed out".to_owned())),
             Ok(Ok(answered)) => (Outcome::Done, Some(answered), None),
             Ok(Err(status)) => (outcome(&status), None, Some(told(&status))),
         };
@@ -192,7 +196,7 @@ impl Prober {
 
     async fn write(&self, member: Channel, free: Free) -> Result<Answered, Status> {
         let mut value = free.counter.to_string().into_bytes();
-        // What is read is the number before the first space.
+        // Pad with spaces, which readers trim.
         value.resize(VALUE_BYTES, b' ');
         let key = Bytes::from(self.keys.name(free.key));
         let request = PutRequest { key, value: value.into(), ..PutRequest::default() };
@@ -213,13 +217,13 @@ impl Prober {
         let revision = answer.header.map_or(0, |header| header.revision);
         let value = answer.kvs.first().map(|kv| kv.value.clone());
         let counter = value.map_or(Some(0), |value| counter(&value));
-        // What no prober wrote counts as greater than anything written, and so as a violation.
+        // Map an unparsable value to the maximum, so that it is reported as a violation.
         let counter = counter.unwrap_or(u64::MAX);
         Ok(Answered { revision, counter })
     }
 
     fn reading(&self, key: String, level: Level, token: Option<i64>) -> Request<RangeRequest> {
-        // etcd's own flag; the exact level is in the metadata.
+        // Set etcd's flag too; the exact level goes in the metadata.
         let serializable = matches!(level, Level::Prefix | Level::Eventual);
         let range = RangeRequest { key: key.into(), serializable, ..RangeRequest::default() };
         let mut request = Request::new(range);
@@ -238,17 +242,17 @@ impl Prober {
     }
 
     fn note(&self, probe: Probe) {
-        // What is held is whole at every moment.
+        // The list is always consistent, so poisoning can be ignored.
         self.found.lock().unwrap_or_else(PoisonError::into_inner).push(probe);
     }
 }
 
-/// The number that a value begins with.
+/// Parses the counter from a value.
 pub(crate) fn counter(value: &[u8]) -> Option<u64> {
     str::from_utf8(value).ok()?.trim_end().parse().ok()
 }
 
-/// What is refused for what it asks does not count, as 4xx does not for Cosmos DB.
+/// Classifies an error. Client errors are excluded, like 4xx in the Cosmos DB SLA.
 fn outcome(status: &Status) -> Outcome {
     match status.code() {
         Code::InvalidArgument
@@ -275,14 +279,14 @@ fn told(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// What each key holds when all is over, read strongly from any region; `None` for what could not
-/// be read before `limit`. Only here is anything tried again.
+/// Reads every key's final counter with strong reads from any region. A key that cannot be read
+/// within `limit` is `None`. These are the only requests that are retried.
 pub(crate) async fn read_all(
     channels: &[Channel],
     keys: &Keys,
     limit: Duration,
 ) -> Vec<Option<u64>> {
-    /// Between two rounds of attempts.
+    /// Delay between rounds of attempts.
     const PAUSE: Duration = Duration::from_millis(200);
     let deadline = Instant::now() + limit;
     let mut found = vec![None; keys.made()];
@@ -308,9 +312,9 @@ pub(crate) async fn read_all(
     found
 }
 
-/// The counters of the keys from `first` on, a few hundred of them; 0 for one that is not there.
+/// Reads one page of counters, starting at key `first`. A missing key is 0.
 async fn read_page(channel: &Channel, keys: &Keys, first: usize) -> Option<Vec<Option<u64>>> {
-    /// So that an answer is far below what a message may have.
+    /// Keeps responses far below the message size limit.
     const PAGE: usize = 500;
     let until = keys.made().min(first + PAGE);
     let range = RangeRequest {
@@ -328,7 +332,7 @@ async fn read_page(channel: &Channel, keys: &Keys, first: usize) -> Option<Vec<O
     Some((first..until).map(counter_of).collect())
 }
 
-/// The version that a member reports; `None` if it does not answer.
+/// Returns a member's version, or `None` if it does not respond.
 pub(crate) async fn version(member: &Channel) -> Option<String> {
     let mut client = MaintenanceClient::new(member.clone());
     let deadline = Instant::now() + FAILED_AFTER;

@@ -1,34 +1,34 @@
-//! What a run was, and what it found, as files keep it.
+//! The persisted history of a run.
 
 use serde::{Deserialize, Serialize};
 
 use super::probe::{Act, Probe};
 
-/// What was probed, how, and what happened meanwhile.
+/// The parameters, faults and final results of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Run {
-    /// "orrery 0.1.0", as the members say.
+    /// Server name and version, such as "Orrery 0.1.0".
     pub(crate) server: String,
-    /// By this machine's wall clock.
+    /// Start time by the local wall clock.
     pub(crate) began_unix_ms: u64,
     pub(crate) seconds: f64,
     pub(crate) regions: Vec<Region>,
-    /// Between regions in the order of `regions`, in milliseconds; empty if unknown.
+    /// Round-trip times in milliseconds, indexed like `regions`; empty if unknown.
     pub(crate) round_trips_ms: Vec<Vec<f64>>,
     pub(crate) acts: Vec<Act>,
-    /// Requests a second, of each act from each region.
+    /// Requests per second of each operation from each region.
     pub(crate) rate: f64,
     pub(crate) max_staleness_ms: u64,
     pub(crate) faults: Vec<Fault>,
-    /// Acknowledged writes that were not there at the end.
+    /// Number of acknowledged writes missing at the end.
     pub(crate) lost: u64,
-    /// When they had been acknowledged, in nanoseconds since the run began.
+    /// Acknowledgement times of the lost writes, in nanoseconds since the start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) lost_at: Vec<u64>,
-    /// Keys that could not be read at the end: whether they lost writes is not known.
+    /// Number of keys that could not be read at the end, and so may have lost writes.
     pub(crate) unread: u64,
-    /// How many keys were written.
+    /// Number of keys written.
     pub(crate) keys: usize,
 }
 
@@ -36,28 +36,28 @@ pub(crate) struct Run {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Region {
     pub(crate) name: String,
-    /// 0 is the write region's.
+    /// 0 for the write region.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) failover_priority: Option<u32>,
 }
 
-/// Something was broken on purpose. Times are seconds since the run began.
+/// An injected fault. Times are seconds since the start of the run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Fault {
-    /// "region isolated", "member killed".
+    /// The kind of fault, such as "region isolated".
     pub(crate) what: String,
-    /// "eastus", "eastus-0".
+    /// The affected region or member, such as "eastus-0".
     pub(crate) target: String,
     pub(crate) from: f64,
     pub(crate) until: f64,
-    /// Regions whose clients could not be served, whatever the others do.
+    /// Regions whose clients could not be served during the fault.
     #[serde(default)]
     pub(crate) lost_regions: Vec<String>,
 }
 
 impl Fault {
-    /// For people: "region lost: eastus".
+    /// Returns a label such as "region lost: eastus".
     pub(crate) fn name(&self) -> String {
         format!("{}: {}", self.what, self.target)
     }
@@ -71,7 +71,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The first line is the run, each other one a request.
+    /// Serializes to JSON Lines: the run, then one line per request.
     pub(crate) fn to_lines(&self) -> serde_json::Result<String> {
         let mut text = serde_json::to_string(&self.run)?;
         text.push('\n');
@@ -83,7 +83,7 @@ impl History {
     }
 
     /// # Errors
-    /// A line is malformed, or the first one is missing.
+    /// Fails if a line is malformed or the first line is missing.
     pub(crate) fn of_lines(text: &str) -> serde_json::Result<History> {
         let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
         let run = serde_json::from_str(first)?;
@@ -91,7 +91,7 @@ impl History {
         Ok(History { run, probes })
     }
 
-    /// The requests of clients that were not in a region that was lost while they waited.
+    /// Returns the requests whose client's region was not lost while they were in flight.
     pub(crate) fn surviving(&self) -> impl Iterator<Item = &Probe> {
         self.probes.iter().filter(|probe| !self.is_of_lost_region(probe))
     }
@@ -158,9 +158,9 @@ mod tests {
 
     #[test]
     fn a_history_is_read_as_it_was_written() {
-        let lines = history().to_lines().expect("it is no map with odd keys");
+        let lines = history().to_lines().expect("history serializes");
         assert_eq!(lines.lines().count(), 7);
-        assert_eq!(History::of_lines(&lines).expect("it was just written"), history());
+        assert_eq!(History::of_lines(&lines).expect("history parses"), history());
     }
 
     #[test]

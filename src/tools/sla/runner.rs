@@ -1,4 +1,4 @@
-//! A whole run: probers in all regions at once, and what was found in the end.
+//! Runs probers in all regions concurrently, then checks for lost writes.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -27,7 +27,7 @@ use crate::{
     up::bootstrap,
 };
 
-/// How long all may take to settle before the last look at what was written.
+/// Time allowed for the final read of all keys, while the cluster recovers.
 const SETTLING: Duration = Duration::from_secs(60);
 
 pub(super) async fn probe_all(
@@ -40,7 +40,7 @@ pub(super) async fn probe_all(
     let regions: Vec<Region> = regions
         .map(|name| Region { failover_priority: now.failover_priority(&name), name })
         .collect();
-    // A journal that can't be read is found now rather than after an hour.
+    // Fail before the run if the journal is unreadable.
     journal::has_open_ends(output)?;
     let homes = homes(output, state, &regions).await?;
     let found = Arc::new(Mutex::new(Vec::new()));
@@ -57,7 +57,7 @@ pub(super) async fn probe_all(
     let progress = terminal::Live::new(plan.lasting, began, found.clone());
     let showing = tokio::spawn(progress.show());
     let mut told = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    // The wait for the last answers is not part of the run: nothing is asked any more.
+    // Waiting for the last responses does not count towards the run's duration.
     let mut lasted = plan.lasting;
     loop {
         tokio::select! {
@@ -96,7 +96,7 @@ pub(super) async fn probe_all(
     Ok(History { run, probes })
 }
 
-/// Connections to the members of each region, or to all others where it has none of its own.
+/// Connects each region to its own members, or to all others if it has none.
 async fn homes(
     output: &Output,
     state: &State,
@@ -112,16 +112,17 @@ async fn homes(
         let channels = used.iter().map(|endpoint| output.connect_lazily(&endpoint.url));
         let channels: Vec<Channel> = channels.collect::<anyhow::Result<_>>()?;
         for channel in &channels {
-            // Connects, so that the first requests need not wait. One that is down may come back.
+            // Connect now, so that the first requests are not delayed. A member that is down may
+            // return later.
             is_one_there |= prober::version(channel).await.is_some();
         }
         homes.push(Arc::new(Home::new(channels)));
     }
-    ensure!(is_one_there, "no member answers; orrery up starts those that do not run");
+    ensure!(is_one_there, "no member is responding; run orrery up to start them");
     Ok(homes)
 }
 
-/// "Orrery 0.1.0", "etcd 3.7.3".
+/// Returns the server's name and version, such as "Orrery 0.1.0" or "etcd 3.7.3".
 async fn server(state: &State, channels: &[Channel]) -> String {
     let Some(program) = &state.plan.server else {
         return format!("Orrery {}", env!("CARGO_PKG_VERSION"));

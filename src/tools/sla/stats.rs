@@ -1,11 +1,14 @@
-//! Availability and latency as Cosmos DB's service level agreement computes them.
+//! Availability, latency and throughput, as defined by the Cosmos DB SLA.
 //!
-//! Of each hour: error rate = failed / total requests, 0 where there were none; requests that were
-//! refused for what they asked do not count. Availability is 100 % less the mean of the error rates
-//! of all hours. Latency: an hour whose P99 (nearest rank, of the requests that succeeded) is not
-//! below the objective is excessive; attainment is the share of the others. Throughput: as
-//! availability, but only what was turned away because there was too much of it has failed. An hour
-//! is too coarse for a drill, so the same is computed for minutes, and said to be of minutes.
+//! - Error rate: failed / total requests in an hour, or 0 without requests. Client errors are
+//!   excluded.
+//! - Availability: 100% minus the mean hourly error rate.
+//! - Latency attainment: the share of hours whose P99 (nearest rank, over successful requests) is
+//!   below the objective.
+//! - Throughput: like availability, but only throttled requests count as failures.
+//!
+//! An hour is too coarse for a short drill, so the same figures are also computed per minute and
+//! labeled as such.
 
 use serde::Serialize;
 
@@ -13,13 +16,13 @@ use super::probe::{Outcome, Probe};
 
 pub(crate) const NANOS: u64 = 1_000_000_000;
 
-/// Counts of some requests.
+/// Request counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Tally {
     pub(crate) done: u64,
     pub(crate) failed: u64,
     pub(crate) excluded: u64,
-    /// Failed because there were too many, or too large ones.
+    /// Failures with `ResourceExhausted`: too many or too large requests.
     pub(crate) throttled: u64,
 }
 
@@ -39,12 +42,12 @@ impl Tally {
         self.throttled += u64::from(probe.is_throttled());
     }
 
-    /// The requests that count.
+    /// Returns the number of requests, without the excluded ones.
     pub(crate) fn total(&self) -> u64 {
         self.done + self.failed
     }
 
-    /// From 0 to 1.
+    /// Returns the share of failed requests, from 0 to 1.
     pub(crate) fn error_rate(&self) -> f64 {
         self.rate(self.failed)
     }
@@ -57,21 +60,21 @@ impl Tally {
     }
 }
 
-/// The requests of one window of time.
+/// Statistics of one time window.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Window {
     /// Seconds since the run began.
     pub(crate) from: f64,
     pub(crate) tally: Tally,
-    /// Of those that succeeded, in nanoseconds.
+    /// Latency of successful requests, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) p50: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) p99: Option<u64>,
 }
 
-/// All windows of `seconds` each from the beginning to `end` (nanoseconds), empty ones among them.
-/// A request belongs to the window in which it was due.
+/// Splits the run up to `end` (nanoseconds) into windows of `seconds`, including empty ones. A
+/// request belongs to the window in which it was due.
 pub(crate) fn windows<'a>(
     probes: impl IntoIterator<Item = &'a Probe>,
     seconds: u64,
@@ -96,18 +99,18 @@ pub(crate) fn windows<'a>(
     windows.into_iter().enumerate().map(finish).collect()
 }
 
-/// The value whose ordinal rank is `share` of how many there are.
+/// Returns the nearest-rank `quantile` of `sorted`.
 pub(crate) fn nearest_rank(sorted: &[u64], share: f64) -> Option<u64> {
     let rank = (share * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.clamp(1, sorted.len().max(1)) - 1).copied()
 }
 
-/// Per cent: 100 less the mean error rate of the windows.
+/// Returns 100 minus the mean error rate of the windows, in percent.
 pub(crate) fn availability(windows: &[Window]) -> f64 {
     without(windows, |tally| tally.error_rate())
 }
 
-/// Per cent: 100 less the mean rate of requests that were turned away because there were too many.
+/// Returns 100 minus the mean throttling rate of the windows, in percent.
 pub(crate) fn throughput(windows: &[Window]) -> f64 {
     without(windows, |tally| tally.rate(tally.throttled))
 }
@@ -117,16 +120,16 @@ fn without(windows: &[Window], rate: impl Fn(&Tally) -> f64) -> f64 {
     100.0 * (1.0 - rates / windows.len().max(1) as f64)
 }
 
-/// Per cent of the windows whose P99 is below `objective` (nanoseconds); one in which nothing
-/// succeeded has none, and does not count.
+/// Returns the percentage of windows whose P99 is below `objective` (nanoseconds). Windows without
+/// a success are ignored.
 pub(crate) fn attainment(windows: &[Window], objective: u64) -> Option<f64> {
     let measured: Vec<u64> = windows.iter().filter_map(|window| window.p99).collect();
     let kept = measured.iter().filter(|p99| **p99 < objective).count();
     (!measured.is_empty()).then(|| 100.0 * kept as f64 / measured.len() as f64)
 }
 
-/// The greatest rate of failure (0 to 1) that leaves `failed` or fewer of `total` requests a chance
-/// of one in twenty: 3/n when none failed. Failures are taken for independent, as Poisson has them.
+/// Returns the 95% upper confidence bound of the failure rate (0 to 1), which is 3/n if no request
+/// failed. Assumes independent, Poisson-distributed failures.
 pub(crate) fn failure_rate_bound(failed: u64, total: u64) -> Option<f64> {
     const CHANCE: f64 = 0.05;
     if total == 0 {
@@ -140,9 +143,9 @@ pub(crate) fn failure_rate_bound(failed: u64, total: u64) -> Option<f64> {
     Some((high / total as f64).min(1.0))
 }
 
-/// The chance that `count` or fewer happen where `mean` are expected.
+/// Returns the Poisson probability of at most `count` events.
 fn poisson_at_most(count: u64, mean: f64) -> f64 {
-    // In logarithms, since e^-mean alone would be 0 for many failures.
+    // Use logarithms, because e^-mean underflows for many failures.
     let (mut logarithm, mut sum) = (-mean, (-mean).exp());
     for happened in 1..=count {
         logarithm += (mean / happened as f64).ln();
@@ -151,9 +154,9 @@ fn poisson_at_most(count: u64, mean: f64) -> f64 {
     sum
 }
 
-/// The longest time without a success that touches the time from `from` to `until`: from the
-/// success before it (or the beginning) to the one after (or `end`). `done` are the times at which
-/// requests succeeded, in order; all in nanoseconds.
+/// Returns the longest interval without a success that overlaps `from..=until`. Intervals run
+/// between successes, or from the start of the run, or to `end`. `done` holds the sorted success
+/// times. All times are in nanoseconds.
 pub(crate) fn longest_gap(done: &[u64], (from, until): (u64, u64), end: u64) -> u64 {
     let first = done.partition_point(|at| *at < from);
     let last = done.partition_point(|at| *at <= until);
@@ -259,12 +262,12 @@ mod tests {
     fn a_gap_lies_between_the_successes_around_it() {
         for (done, fault, wanted) in [
             (&[10, 20, 30, 90, 100][..], (25, 60), 60),
-            // The fault ends while nothing works yet.
+            // The fault ends before the service recovers.
             (&[10, 20, 90], (15, 30), 70),
-            // It never came back, or never worked.
+            // The service never recovers, or never worked.
             (&[10], (5, 50), 190),
             (&[], (5, 50), 200),
-            // Nothing happened.
+            // The fault has no effect.
             (&[10, 11, 12, 13], (11, 12), 1),
         ] {
             assert_eq!(longest_gap(done, fault, 200), wanted, "{done:?} {fault:?}");

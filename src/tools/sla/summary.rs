@@ -1,4 +1,4 @@
-//! The figures of a run, for the terminal, the page and programs.
+//! Summary statistics of a run, shared by the terminal, HTML and JSON output.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,67 +15,68 @@ use super::{
 };
 use base::types::Level;
 
-/// Seconds of the windows that a drill can fill.
+/// Window for short drills, in seconds.
 pub(crate) const MINUTE: u64 = 60;
-/// Seconds of the windows that agreements speak of.
+/// Window of the SLA, in seconds.
 pub(crate) const HOUR: u64 = 3600;
 
-/// Below this P99, in nanoseconds, Cosmos DB's agreement keeps reads and writes in a region.
+/// The Cosmos DB SLA's P99 objective for reads and writes within a region, in nanoseconds.
 pub(crate) const OBJECTIVE: u64 = 10_000_000;
 
-/// Most violations that are shown one by one; all are counted.
+/// Maximum violations listed individually. All are counted.
 const TOLD: usize = 100;
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
     pub(crate) run: Run,
-    /// A row for each region and act, and for each act one of all regions that survived.
+    /// One row per region and operation, plus one per operation over all surviving regions.
     pub(crate) rows: Vec<Row>,
     pub(crate) faults: Vec<Effect>,
-    /// A row for each kind of fault and each act.
+    /// One row per fault kind and operation.
     pub(crate) gaps: Vec<Gaps>,
-    /// Of all reads of a level.
+    /// Results per consistency level.
     pub(crate) consistency: Vec<Attained>,
-    /// The first of them.
+    /// The earliest violations.
     pub(crate) violations: Vec<Violation>,
 }
 
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
-    /// `None` for all regions, each left out while it was lost.
+    /// `None` for the aggregate, which omits each region while it was lost.
     pub(crate) region: Option<String>,
     pub(crate) act: Act,
     pub(crate) tally: Tally,
-    /// Per cent, of minutes and of hours.
+    /// Availability in percent, over minute and hour windows.
     pub(crate) availability_minutes: f64,
     pub(crate) availability_hours: f64,
-    /// The rate of failure, in per cent, that these requests leave possible at 95 % confidence.
+    /// The 95% upper confidence bound of the failure rate, in percent.
     pub(crate) failures_at_most: Option<f64>,
-    /// In nanoseconds, of what succeeded.
+    /// Latency of successful requests, in nanoseconds.
     pub(crate) p50: Option<u64>,
     pub(crate) p99: Option<u64>,
     pub(crate) max: Option<u64>,
-    /// Per cent of minutes, and of hours, whose P99 was below [`OBJECTIVE`].
+    /// Percentage of minutes, and of hours, whose P99 was below [`OBJECTIVE`].
     pub(crate) latency_attainment_minutes: Option<f64>,
     pub(crate) latency_attainment_hours: Option<f64>,
-    /// Per cent of requests that were not turned away because there were too many, by hours.
+    /// Percentage of requests that were not throttled, over hour windows.
     pub(crate) throughput: f64,
 }
 
-/// What a fault did to clients that were not in a lost region.
+/// A fault's impact on clients in surviving regions.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Effect {
     pub(crate) fault: Fault,
-    /// The longest time without a success of any client, in seconds, for each act.
+    /// For each operation, the longest time in which no client succeeded, in seconds.
     pub(crate) longest_gap: Vec<(Act, f64)>,
-    /// Writes that were acknowledged before it ended, and after the fault before had, and are lost.
+    /// Lost writes that were acknowledged between the end of the previous fault and the end of this
+    /// one.
     pub(crate) lost: u64,
 }
 
-/// The longest times without a success of all faults of a kind, in seconds.
+/// Distribution of the longest gaps over all faults of one kind, in seconds.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Gaps {
@@ -95,7 +96,7 @@ pub(crate) struct Attained {
 }
 
 impl Attained {
-    /// Per cent of the reads that kept their promise.
+    /// Returns the percentage of reads that met the level.
     pub(crate) fn per_cent(&self) -> f64 {
         match self.reads {
             0 => 100.0,
@@ -120,7 +121,7 @@ impl Summary {
         Summary { run: run.clone(), rows, faults, gaps, consistency, violations }
     }
 
-    /// Whether every read kept its promise, and every acknowledged write is known to be there.
+    /// Returns whether every read met its level and every acknowledged write was found.
     pub(crate) fn is_kept(&self) -> bool {
         let violated = self.consistency.iter().any(|level| level.violations > 0);
         !violated && self.run.lost == 0 && self.run.unread == 0
@@ -172,7 +173,7 @@ fn nanos(seconds: f64) -> u64 {
     (seconds * NANOS as f64) as u64
 }
 
-/// When requests of each act succeeded, in order, of clients that were not in a lost region.
+/// Returns the sorted success times of each operation, for clients in surviving regions.
 fn successes(history: &History) -> Vec<(Act, Vec<u64>)> {
     let mut all: Vec<(Act, Vec<u64>)> =
         history.run.acts.iter().map(|act| (*act, Vec::new())).collect();
@@ -193,7 +194,8 @@ fn effect(fault: &Fault, successes: &[(Act, Vec<u64>)], end: u64) -> Effect {
     Effect { fault: fault.clone(), longest_gap: successes.iter().map(gap).collect(), lost: 0 }
 }
 
-/// Counts each lost write for the first fault that ended after its acknowledgement, or the last.
+/// Attributes each lost write to the first fault that ended after its acknowledgement, or else to
+/// the last fault.
 fn blame(faults: &mut [Effect], lost_at: &[u64]) {
     for at in lost_at {
         let place = faults.iter().position(|effect| nanos(effect.fault.until) >= *at);
@@ -213,7 +215,7 @@ fn gaps(faults: &[Effect]) -> Vec<Gaps> {
     }
     let row = |((what, act), mut gaps): ((&str, Act), Vec<f64>)| {
         gaps.sort_by(f64::total_cmp);
-        // The nearest rank, as everywhere; there is a gap at least.
+        // Nearest-rank median. `gaps` is never empty.
         let p50 = gaps[(gaps.len() - 1) / 2];
         let max = gaps[gaps.len() - 1];
         Gaps { what: what.to_owned(), act, faults: gaps.len(), p50, max }

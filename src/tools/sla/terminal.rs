@@ -1,4 +1,4 @@
-//! What a run shows on a terminal: how far it is, and a table at the end.
+//! Terminal output of `orrery sla`: a progress bar and the final tables.
 
 use std::{
     fmt::Write as _,
@@ -17,10 +17,9 @@ use super::{
 };
 use base::tool::table::{self, Column};
 
-/// How often the display changes.
 const STEP: Duration = Duration::from_millis(500);
 
-/// What was probed so far, while it lasts.
+/// Live progress of a run.
 pub(super) struct Live {
     lasting: Duration,
     began: Instant,
@@ -32,8 +31,8 @@ impl Live {
         Live { lasting, began, found }
     }
 
-    /// Never ends: the caller aborts its task. Where there is no terminal it says once that the run
-    /// has begun, for scripts that break something during it.
+    /// Updates the display until the task is aborted. Without a terminal, prints one line at the
+    /// start, which scripts can wait for before injecting faults.
     pub(super) async fn show(self) {
         let bar = ProgressBar::new(self.lasting.as_secs());
         if bar.is_hidden() {
@@ -59,7 +58,7 @@ impl Live {
     }
 }
 
-/// The figures of a run for people.
+/// Formats the summary as tables.
 pub(super) fn table(summary: &Summary) -> String {
     let rows = summary.rows.iter().map(|row| {
         [
@@ -93,7 +92,7 @@ pub(super) fn table(summary: &Summary) -> String {
     }
     for level in &summary.consistency {
         let (name, reads, violations) = (level.level.name(), level.reads, level.violations);
-        let _ = writeln!(text, "{name}: {violations} of {reads} reads broke its promise");
+        let _ = writeln!(text, "{name}: {violations} of {reads} reads violated the level");
     }
     let run = &summary.run;
     let _ =

@@ -1,4 +1,5 @@
-//! `orrery backup restore`: makes a data directory or a snapshot, and says which state that has.
+//! `orrery backup restore`: restores a data directory or snapshot file and reports the restored
+//! state.
 
 use std::{
     io,
@@ -36,33 +37,34 @@ use base::{
     types::{ClusterId, Identity, MemberId, Revision},
 };
 
-const API_SERVERS: &str = "\
-Stop all API servers, and what is left of the old cluster, before the new members start.
-Start the API servers once a majority of these is up; then restart controller managers,
-schedulers and kubelets, which may remember what has not happened now.\n";
+const API_SERVERS: &str = "Stop all API servers and any remaining old members before starting \
+     the new members.\nStart the API servers once the new cluster has a quorum. Then restart \
+     controller managers,\nschedulers and kubelets, which may have cached state that was rolled \
+     back.\n";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago [default: the newest
-    /// state].
+    /// Point to restore to: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m
+    /// [default: the latest state].
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     to: Option<Moment>,
 
     #[command(flatten)]
     fallback: Fallback,
 
-    /// Add this to the revision and compact the history, so that clients list anew; 0 for neither.
+    /// Increase the revision by this amount and mark the history compacted, so that watchers
+    /// relist. 0 disables both.
     #[arg(long, value_name = "N", default_value_t = RAISED_BY.cast_unsigned())]
     bump_revision: u64,
 
-    /// Write a snapshot as etcd saves them, and no data directory.
+    /// Write an etcd snapshot file instead of a data directory.
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
     snapshot: Option<PathBuf>,
 
-    /// Restore into a temporary directory, and only say what is found.
+    /// Restore into a temporary directory and only report the result.
     #[arg(long)]
     dry_run: bool,
 
@@ -75,7 +77,7 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     pub(crate) async fn run(self) -> Result<String, Failure> {
-        let target = self.backup.open("there is no backup to restore")?;
+        let target = self.backup.open("nothing to restore")?;
         let (identity, restored) = self.member.cluster()?;
         let history = History::choose(&target, &self.backup.choice()).await.map_err(failed)?;
         let goal = match self.to {
@@ -86,7 +88,7 @@ impl Arguments {
         let (missing, end) = (plan.stretch.missing.join("; "), plan.stretch.end);
         if goal == Goal::Newest && !missing.is_empty() && !self.fallback.allow_earlier {
             return Err(failed(format!(
-                "the newest state is missing: {missing}; --allow-earlier takes {end}"
+                "the newest state is missing: {missing}; --allow-earlier restores {end}"
             )));
         }
         let report = &mut Report::new(self.output.format);
@@ -110,7 +112,7 @@ impl Arguments {
         restoring.bind(Identity { cluster, ..identity }).map_err(failed)?;
         restoring.finish().map_err(failed)?;
         let text =
-            format!("Made {} for cluster {cluster}, at revision {revision}.\n", dir.display());
+            format!("Created {} for cluster {cluster}, at revision {revision}.\n", dir.display());
         let json = json!({
             "dataDir": dir.to_string_lossy(),
             "cluster": cluster.to_string(),
@@ -120,8 +122,8 @@ impl Arguments {
         Ok(String::new())
     }
 
-    /// An id that depends on the state, however that was named. Members that were restored to
-    /// different states then refuse each other, and so do those of the old cluster.
+    /// Derives the cluster ID from the restored state, however `--to` expressed it. Members
+    /// restored to different states then reject each other, and members of the old cluster.
     fn cluster_id(&self, restored: &Restored, plan: &Plan, index: u64) -> ClusterId {
         let state = format!("{} {index} {}", plan.line().name(), self.bump_revision);
         let members = restored.members.iter().map(|member| MemberId(member.id));
@@ -139,15 +141,15 @@ impl Arguments {
         );
         text += &match made.missing.join(";\n").as_str() {
             "" if self.to.is_none() => {
-                "Nothing that was shipped is missing; later writes never reached the backup.\n"
+                "Nothing that was uploaded is missing; later writes never reached the backup.\n"
                     .to_owned()
             }
             "" => "Nothing before that is missing.\n".to_owned(),
             missing => format!("Missing: {missing}.\n"),
         };
         text += &match self.bump_revision {
-            0 => "Revisions go on from there. Clients that have seen later ones will miss events unnoticed.\n".to_owned(),
-            by => format!("The revision is raised by {by} and the history compacted, so that clients list anew.\n"),
+            0 => "The revision is not bumped. Clients that saw later revisions will silently miss events.\n".to_owned(),
+            by => format!("The revision is bumped by {by} and the history compacted, so that clients relist.\n"),
         };
         if members > 1 && self.snapshot.is_none() {
             let to = match self.to {
@@ -162,7 +164,7 @@ impl Arguments {
         text + API_SERVERS
     }
 
-    /// Returns the id and the revision of the new cluster.
+    /// Restores `plan` into `storage` and returns the new cluster's ID and revision.
     async fn fill(
         &self,
         plan: &Plan,
@@ -214,16 +216,16 @@ impl Arguments {
     }
 }
 
-/// Fills a store, with a progress bar if that takes long.
+/// Restores `plan` into `storage`, showing a progress bar if it takes long.
 pub(crate) async fn restore(plan: &Plan, storage: &Storage) -> Result<Restoration, Failure> {
     let (mut progress, all) = (Progress::new("restoring"), plan.bytes());
     let made = Restoration::of(plan, storage.clone(), &mut |bytes| progress.add(bytes, all)).await;
     drop(progress);
     let made = made.map_err(failed)?;
-    made.skipped.iter().for_each(|why| eprintln!("Warning: {why}; an earlier checkpoint is used."));
+    made.skipped.iter().for_each(|why| eprintln!("Warning: {why}; using an earlier checkpoint."));
     let standby = migration::standby(&storage.snapshot()).map_err(failed)?;
     if standby.stage() == Stage::Copying {
-        return Err(failed("the cluster was copying its source just then; choose another moment"));
+        return Err(failed("the cluster was still copying its source then; choose another time"));
     }
     if standby.copy.is_some() {
         let storage = storage.clone();

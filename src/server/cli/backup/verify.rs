@@ -1,5 +1,5 @@
-//! `orrery backup verify`: restores each checkpoint, applies the log up to the next one, and
-//! compares the two. With endpoints, the last state is compared with the running cluster.
+//! `orrery backup verify`: restores each checkpoint, replays the log up to the next checkpoint, and
+//! compares the two. With `--endpoints`, also compares the final state with the running cluster.
 
 use clap::Args;
 use indicatif::HumanBytes;
@@ -40,7 +40,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     backup: Backup,
 
-    #[command(flatten, next_help_heading = "The cluster to compare with, if endpoints are given")]
+    #[command(flatten, next_help_heading = "Connection options (to compare with a running cluster)")]
     connection: Connection,
 }
 
@@ -48,9 +48,9 @@ struct Verifier<'a> {
     report: &'a mut Report,
     storage: Storage,
     progress: Progress,
-    /// Of all objects, by their names.
+    /// Total size of all objects, as recorded in their names.
     bytes: u64,
-    /// The digest that the log before the next checkpoint has led to.
+    /// Digest that the next checkpoint must have, from replaying the log before it.
     expected: Option<u64>,
     problems: usize,
 }
@@ -64,9 +64,9 @@ impl Arguments {
         verified.map(|_| String::new())
     }
 
-    /// Returns the last sentence of the report.
+    /// Verifies the backup and returns the summary line.
     async fn verify(&self, report: &mut Report) -> Result<String, Failure> {
-        let target = self.backup.open("there is no backup to verify")?;
+        let target = self.backup.open("nothing to verify")?;
         let (mut running, mut choice) = (None, self.backup.choice());
         if self.connection.has_endpoints() {
             let cluster = Cluster::reach(&self.connection).await?;
@@ -99,9 +99,9 @@ impl Arguments {
         let verified = format!("Verified {bytes} of history {name}, up to {}", last.reached);
         let restored = State::restored(last, &history.lines[history.lines.len() - 1], scratch)?;
         let Some(prefix) = running else {
-            return Ok(format!("{verified}. Give --endpoints to compare it with the cluster.\n"));
+            return Ok(format!("{verified}. Pass --endpoints to compare it with the cluster.\n"));
         };
-        // Anew, since a token may have expired meanwhile.
+        // Reconnect, because the token may have expired.
         let cluster = Cluster::reach(&self.connection).await?;
         let live = State::Here(&cluster, restored.revision());
         match Changes::new([&restored, &live], &[below(prefix.as_bytes())]).await?.next().await? {
@@ -109,7 +109,7 @@ impl Arguments {
                 "{} differs from the cluster's at {live}",
                 kubernetes::key(&it.key)
             ))),
-            None => Ok(format!("{verified}. The cluster has the same keys there.\n")),
+            None => Ok(format!("{verified}. The cluster has the same keys at that revision.\n")),
         }
     }
 }
@@ -121,7 +121,7 @@ impl Verifier<'_> {
         self.progress.print(&self.report.item(format!("{result:8}{detail}\n"), json));
     }
 
-    /// Returns the newest state, if it can be restored.
+    /// Verifies a history and returns its latest state, if that is restorable.
     async fn history(&mut self, history: &History) -> Result<Option<Restoration>, Error> {
         let mut lines = Vec::new();
         for line in &history.lines {
@@ -146,7 +146,7 @@ impl Verifier<'_> {
                 self.tell("empty", &format!("{} has no checkpoint", line.name()));
             }
             for (at, checkpoint) in checkpoints.iter().enumerate() {
-                // A checkpoint may have been complete before the log that leads to it.
+                // A checkpoint may finish uploading before the log that leads up to it.
                 let next = checkpoints.get(at + 1).filter(|next| Some(next.last) <= log_end);
                 let goal = next.map_or(Goal::Newest, |next| Goal::Index(next.last));
                 let (verified, from) =
@@ -177,7 +177,7 @@ impl Verifier<'_> {
         let mut made = Restoration::import(&plan, self.storage.clone(), &mut count).await?;
         if expected.is_some() && expected != Some(digest(&self.storage).await?) {
             return Err(Error::Lacks(
-                "the checkpoint is not the state that the log leads to".into(),
+                "the checkpoint does not match the replayed log".into(),
             ));
         }
         made.replay(&plan.stretch, &mut count, &mut |_, _| ()).await?;

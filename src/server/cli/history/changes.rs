@@ -1,4 +1,4 @@
-//! The keys that differ between two states. Only a page of each is in memory at a time.
+//! Streaming diff of two key spaces. Only one page of each is in memory at a time.
 
 use std::collections::VecDeque;
 
@@ -16,40 +16,41 @@ use base::{
     },
 };
 
-/// Keys of the first page from a cluster, and of any. Pages grow while they are small.
+/// Initial and maximum number of keys per page read from a cluster. The limit doubles while pages
+/// are small.
 const PAGE_KEYS_FIRST: i64 = 16;
 const PAGE_KEYS_MAX: i64 = 4096;
 
-/// A page of several keys that has more bytes is asked for again, with fewer keys.
+/// A larger multi-key page is requested again with a lower key limit.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// A key with what it had then, and later.
+/// A key with its old and new versions.
 pub(crate) struct Changed {
     pub(crate) key: Bytes,
     pub(crate) then: Option<KeyValue>,
     pub(crate) later: Option<KeyValue>,
 }
 
-/// Yields the keys whose values or leases differ, in their order.
+/// Yields the keys whose value or lease differs, in key order.
 pub(crate) struct Changes<'a> {
     sides: [Reader<'a>; 2],
-    /// Keys that both sides have together.
+    /// Sum of the key counts of both sides.
     pub(crate) keys: u64,
     pub(crate) progress: Progress,
 }
 
 struct Reader<'a> {
     state: &'a State<'a>,
-    /// What is left, in order.
+    /// Remaining ranges, in order.
     ranges: VecDeque<RangeRequest>,
-    /// Of the first of them, in a restored state.
+    /// Cursor into the first range, if the state was restored from a backup.
     pages: Option<Pages>,
     limit: i64,
     page: VecDeque<KeyValue>,
 }
 
 impl<'a> Changes<'a> {
-    /// `ranges` are in order and don't overlap.
+    /// Starts a comparison. `ranges` must be sorted and disjoint.
     pub(crate) async fn new(
         states: [&'a State<'a>; 2],
         ranges: &[RangeRequest],
@@ -70,7 +71,7 @@ impl<'a> Changes<'a> {
         Ok(Changes { sides, keys, progress: Progress::of_keys("comparing") })
     }
 
-    /// `None` after the last.
+    /// Returns the next change, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Changed>, Failure> {
         loop {
             for side in &mut self.sides {
@@ -90,18 +91,18 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// What a client has written to a key: the value and the lease.
+/// Returns the client-written parts of a key: its value and lease.
 pub(crate) fn content(kv: Option<&KeyValue>) -> Option<(&Bytes, i64)> {
     kv.map(|kv| (&kv.value, kv.lease))
 }
 
 impl Reader<'_> {
-    /// May leave the page empty.
+    /// Reads the next page, which may be empty.
     async fn read_page(&mut self) -> Result<(), Failure> {
         let Some(range) = self.ranges.front_mut() else { return Ok(()) };
         let has_more = match self.state {
             State::Restored(restored) => {
-                // Lets a signal be noticed.
+                // Yield so that signals are handled.
                 tokio::task::yield_now().await;
                 let mut pages = self
                     .pages

@@ -1,4 +1,4 @@
-//! `orrery diff`: the keys of a prefix or a namespace that differ between two moments.
+//! `orrery diff`: lists the keys of a prefix or namespace that differ between two points in time.
 
 use clap::Args;
 use serde_json::json;
@@ -20,25 +20,26 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m.
+    /// Start of the comparison: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as
+    /// 10m.
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     from: Moment,
 
-    /// The same [default: now].
+    /// End of the comparison, in the same forms as --from [default: now].
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     to: Option<Moment>,
 
     #[command(flatten)]
     fallback: Fallback,
 
-    /// Show only which keys differ.
+    /// List the changed keys without their changed fields.
     #[arg(long)]
     keys_only: bool,
 
     #[command(flatten)]
     scope: Scope,
 
-    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    #[command(flatten, next_help_heading = "Connection options")]
     connection: Connection,
 
     #[command(flatten)]
@@ -73,14 +74,14 @@ impl Arguments {
     }
 }
 
-/// The fields that differ, one in each line.
+/// Returns the changed fields, one per line.
 pub(crate) fn difference(then: Option<&KeyValue>, later: Option<&KeyValue>) -> Vec<String> {
     let fields = |kv: Option<&KeyValue>| {
         kv.map(|kv| kubernetes::fields(&kv.key, &kv.value)).unwrap_or_default()
     };
     let mut lines = kubernetes::difference(&fields(then), &fields(later));
     if lines.is_empty() && then.map(|kv| &kv.value) != later.map(|kv| &kv.value) {
-        lines.push("(in what is not shown)".to_owned());
+        lines.push("(only hidden fields differ)".to_owned());
     }
     if let Some((then, later)) = then.zip(later).filter(|(then, later)| then.lease != later.lease) {
         let name = |id: i64| if id == 0 { "none".to_owned() } else { format!("{id:016x}") };

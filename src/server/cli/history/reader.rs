@@ -1,5 +1,5 @@
-//! A cluster as it was: from its own history while that reaches back, and otherwise from its
-//! backup.
+//! Access to past states of a cluster: from its MVCC history if that is not compacted, otherwise
+//! from its backup.
 
 use bytes::Bytes;
 use tonic::Code;
@@ -30,20 +30,20 @@ use base::{
     types::ClusterId,
 };
 
-/// One member of a running cluster.
+/// Client for one member of a running cluster.
 pub(crate) struct Cluster {
     pub(crate) wire: Session,
-    /// What it said when it was reached.
+    /// The member's status at connection time.
     pub(crate) was: StatusResponse,
 }
 
-/// The keys at one revision.
+/// The key space at one revision.
 pub(crate) enum State<'a> {
     Here(&'a Cluster, i64),
     Restored(Box<Restored>),
 }
 
-/// A copy in a temporary directory.
+/// A state restored from the backup into a temporary directory.
 pub(crate) struct Restored {
     pub(crate) view: mvcc::View,
     pub(crate) restoration: Restoration,
@@ -51,12 +51,13 @@ pub(crate) struct Restored {
     _scratch: Scratch,
 }
 
-/// Finds the states of a cluster, within one prefix.
+/// Resolves revisions and times to states of a cluster, for one key prefix.
 pub(crate) struct Past<'a> {
     cluster: &'a Cluster,
-    /// What the member says of itself; `None` for an etcd.
+    /// The member's admin status; `None` for etcd.
     member: Option<MemberCare>,
-    /// A key that this cluster itself holds, and so has its revisions.
+    /// A key stored by this cluster rather than its source, so that reading it uses this cluster's
+    /// revisions.
     probe: Bytes,
     backup: &'a Backup,
     fallback: Fallback,
@@ -81,7 +82,7 @@ impl Cluster {
         CareClient::new(self.wire.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// `None` for an etcd, or an older release.
+    /// Returns the members' admin status, or `None` for etcd or an older release.
     pub(crate) async fn status(
         &self,
         request: CareStatusRequest,
@@ -92,14 +93,14 @@ impl Cluster {
         }
     }
 
-    /// What the member that was reached says of itself.
+    /// Returns the admin status of the connected member.
     pub(crate) async fn member(&self) -> Result<Option<MemberCare>, Failure> {
         let (all, id) =
             (self.status(Default::default()).await?, self.was.header.unwrap_or_default().member_id);
         Ok(all.into_iter().flatten().find(|member| member.id == id))
     }
 
-    /// This cluster's own history in a backup, unless flags choose one.
+    /// Selects this cluster's own history in a backup, unless flags select another.
     pub(crate) fn choice(&self, backup: &Backup, member: Option<&MemberCare>) -> Choice {
         let own = Some(ClusterId(self.was.header.unwrap_or_default().cluster_id));
         match backup.choice() {
@@ -113,7 +114,7 @@ impl Cluster {
 
 impl<'a> Past<'a> {
     /// # Errors
-    /// The member's data is in doubt, or keys with the prefix are another cluster's.
+    /// Fails if the member's data may be corrupt, or if the prefix belongs to the source cluster.
     pub(crate) async fn of(
         cluster: &'a Cluster,
         prefix: &str,
@@ -123,11 +124,11 @@ impl<'a> Past<'a> {
         let member = cluster.member().await?;
         let MemberCare { name, damage, standby_prefix, .. } = member.clone().unwrap_or_default();
         if !damage.is_empty() {
-            return Err(failed(format!("the data of member {name} is in doubt: {damage}")));
+            return Err(failed(format!("the data of member {name} may be corrupt: {damage}")));
         }
         if let Some(held) = standby_prefix.filter(|held| !prefix.starts_with(held)) {
             return Err(failed(format!(
-                "this cluster has the past only of keys that begin with {held}; ask its source about others"
+                "this cluster has history only for keys under {held}; query its source for other keys"
             )));
         }
         let probe =
@@ -135,7 +136,8 @@ impl<'a> Past<'a> {
         Ok(Past { cluster, member, probe, backup, fallback })
     }
 
-    /// The current state for `None`. The backup is needed only for what the cluster no longer has.
+    /// Returns the state at `point`, or the current state for `None`. Reads the backup only if the
+    /// cluster no longer has that state.
     pub(crate) async fn state(&self, moment: Option<Moment>) -> Result<State<'a>, Failure> {
         let state = match moment {
             None => return self.at_revision(0).await,
@@ -148,13 +150,13 @@ impl<'a> Past<'a> {
             && self.member.as_ref().is_some_and(|it| it.standby_prefix.is_some())
         {
             return Err(failed(
-                "this cluster had no keys of its source at that time; give a revision",
+                "this cluster had not copied its source's keys at that time; specify a revision",
             ));
         }
         Ok(state)
     }
 
-    /// Whether a moment is a time before all that the members remember.
+    /// Returns whether `point` is a time before the start of the members' time index.
     pub(crate) async fn is_before_memory(&self, moment: Moment) -> bool {
         let Moment::Time(unix_ms, ago_ms) = moment else { return false };
         let coverage = self.cluster.care().resolve(ResolveRequest { unix_ms, ago_ms }).await;
@@ -162,9 +164,9 @@ impl<'a> Past<'a> {
     }
 
     async fn at_time(&self, asked: ResolveRequest) -> Result<State<'a>, Failure> {
-        const RECORD: &str = "the members' memory";
+        const RECORD: &str = "the cluster's time index";
         let coverage = match self.cluster.care().resolve(asked).await {
-            // An earlier release would answer by any member's clock.
+            // An older release would resolve the time by an arbitrary member's clock.
             Err(status) if status.code() == Code::Unimplemented => Coverage::of(&[], asked.unix_ms),
             answer => answer.map_err(of_status)?.into_inner(),
         };
@@ -172,7 +174,7 @@ impl<'a> Past<'a> {
         let may_be_in_backup = coverage.states.is_empty() && !is_future;
         if may_be_in_backup && (self.backup.backup.is_some() || coverage.before.is_none()) {
             let why = format!(
-                "no member remembers the revision of {}{}, so it takes a revision or a backup",
+                "the cluster cannot map {}{} to a revision, so a revision or a backup is required",
                 time(coverage.unix_ms),
                 coverage.after.map_or(String::new(), |it| format!(
                     " (the first covered time is {})",
@@ -197,7 +199,7 @@ impl<'a> Past<'a> {
             }
             Ok(_) => Ok(State::Here(self.cluster, revision)),
             Err(status) if status.message().ends_with("has been compacted") => {
-                let why = format!("revision {revision} has been compacted, so it takes a backup");
+                let why = format!("revision {revision} has been compacted, so a backup is required");
                 self.restored(Moment::Revision(revision), &why).await
             }
             Err(status) => Err(of_status(status)),
@@ -220,7 +222,7 @@ impl<'a> Past<'a> {
 }
 
 impl State<'_> {
-    /// The state of a store in a scratch directory.
+    /// Wraps a store restored into a scratch directory.
     pub(crate) fn restored(
         restoration: Restoration,
         line: &Line,

@@ -1,4 +1,4 @@
-//! Which keys `diff` and `undo` are about: a prefix, or a namespace of Kubernetes.
+//! Key selection for `diff` and `undo`: a prefix or a Kubernetes namespace.
 
 use std::collections::BTreeSet;
 
@@ -12,38 +12,40 @@ use base::{
     types::{REGISTRY, kind_of},
 };
 
-/// The one kind whose keys have another part before the namespace, and those parts.
+/// Services are the only kind with an extra key segment before the namespace: the kind's prefix,
+/// and its two sub-prefixes.
 const SERVICES: (&[u8], [&[u8]; 2]) = (b"services/", [b"services/specs/", b"services/endpoints/"]);
 
 #[derive(Debug, Args)]
 pub(crate) struct Scope {
-    /// A namespace of Kubernetes, with all its objects.
+    /// Select a Kubernetes namespace and all objects in it.
     #[arg(long, short = 'n', required_unless_present = "prefix", conflicts_with = "prefix")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     namespace: Option<String>,
 
-    /// The keys that begin with this; '' for all.
+    /// Select the keys with this prefix; '' selects all keys.
     #[arg(long)]
     prefix: Option<String>,
 
-    /// What the API servers have as --etcd-prefix.
+    /// Key prefix of Kubernetes objects, as in kube-apiserver's --etcd-prefix.
     #[arg(long, value_name = "PREFIX", default_value = "/registry")]
     etcd_prefix: String,
 }
 
 impl Scope {
-    /// What all keys of Kubernetes begin with.
+    /// Returns the prefix of all Kubernetes keys.
     pub(crate) fn registry(&self) -> String {
         format!("/{}/", self.etcd_prefix.trim_matches('/')).replace("//", "/")
     }
 
-    /// What all keys of the scope begin with.
+    /// Returns the prefix of all keys in the scope.
     pub(crate) fn prefix(&self) -> String {
         self.prefix.clone().unwrap_or_else(|| self.registry())
     }
 
     /// # Errors
-    /// A namespace is in neither state, so its name or `--etcd-prefix` is wrong.
+    /// Fails if the namespace exists in neither state, which means that its name or `--etcd-prefix`
+    /// is wrong.
     pub(crate) async fn changes<'a>(
         &self,
         states: [&'a State<'a>; 2],
@@ -82,7 +84,7 @@ impl Scope {
     }
 }
 
-/// The prefixes of Kubernetes' kinds, relative to `registry`, with one read for each.
+/// Returns the prefixes of all Kubernetes kinds, relative to `registry`. Costs one read per kind.
 async fn kinds(state: &State<'_>, registry: &[u8]) -> Result<BTreeSet<Vec<u8>>, Failure> {
     let mut next = RangeRequest { limit: 1, keys_only: true, ..below(registry) };
     let mut kinds = BTreeSet::new();
@@ -99,7 +101,7 @@ async fn kinds(state: &State<'_>, registry: &[u8]) -> Result<BTreeSet<Vec<u8>>, 
     Ok(kinds)
 }
 
-/// The range of the keys with a prefix.
+/// Returns a request for all keys with `prefix`.
 pub(crate) fn below(prefix: &[u8]) -> RangeRequest {
     let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),

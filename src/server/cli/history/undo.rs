@@ -1,5 +1,5 @@
-//! `orrery undo`: old values are written as ordinary new ones, so nothing goes back in time. A key
-//! that changes after the plan was shown is left alone.
+//! `orrery undo`: writes old values back as ordinary puts, so revisions never go backwards. Keys
+//! modified after the plan was shown are skipped.
 
 mod plan;
 mod writes;
@@ -31,7 +31,7 @@ use base::{
     },
 };
 
-/// Leases of which it is remembered whether they exist.
+/// Maximum number of cached lease lookups.
 const LEASES_KNOWN_MAX: usize = 100_000;
 
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     output: Output,
 
-    /// A revision, a time such as 2026-12-20T14:03:07Z, or how long ago, such as 10m.
+    /// Point to revert to: a revision, a time such as 2026-12-20T14:03:07Z, or an age such as 10m.
     #[arg(long, value_name = "MOMENT", value_parser = moment)]
     to: Moment,
 
@@ -49,19 +49,19 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     scope: Scope,
 
-    /// Also delete the keys that were created since. Kubernetes' finalizers don't run for them.
+    /// Also delete keys created after --to. Kubernetes finalizers do not run for them.
     #[arg(long)]
     delete_new: bool,
 
-    /// Only show what would be done.
+    /// Show the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
 
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long, short = 'y')]
     yes: bool,
 
-    #[command(flatten, next_help_heading = "Reaching the cluster")]
+    #[command(flatten, next_help_heading = "Connection options")]
     connection: Connection,
 
     #[command(flatten)]
@@ -77,7 +77,7 @@ impl Arguments {
             return Ok(String::new());
         }
         if !self.yes {
-            // On a thread that nothing waits for, so that Ctrl-C ends the process.
+            // Prompt on a detached thread, so that Ctrl-C can exit the process.
             let (sender, answer) = oneshot::channel();
             std::thread::spawn(|| sender.send(confirm("undo")));
             if !answer.await.map_err(failed)?? {
@@ -87,7 +87,7 @@ impl Arguments {
         writes::carry_out(&cluster, plan, report).await.map(|()| String::new())
     }
 
-    /// Prints what is to be done. What was restored for it is gone on return.
+    /// Builds and prints the plan. Data restored from the backup is deleted before this returns.
     async fn plan(&self, cluster: &Cluster, report: &mut Report) -> Result<Plan, Failure> {
         let past = Past::of(cluster, &self.scope.prefix(), &self.backup, self.fallback).await?;
         let (then, now) = (past.state(Some(self.to)).await?, past.state(None).await?);
@@ -98,9 +98,9 @@ impl Arguments {
         while let Some(changed) = changes.next().await? {
             let (verb, note) = match (&changed.then, &changed.later) {
                 (None, _) if self.delete_new => ("delete", None),
-                (None, _) => ("leave", Some("it is new; --delete-new deletes it".to_owned())),
+                (None, _) => ("leave", Some("new key; --delete-new deletes it".to_owned())),
                 (Some(old), _) if !lives(cluster, old.lease, &mut leases).await? => {
-                    ("leave", Some("it cannot come back: its lease has ended".to_owned()))
+                    ("leave", Some("cannot be restored: its lease has expired".to_owned()))
                 }
                 (Some(old), None) => ("create", warning(old, None, &now, &registry).await?),
                 (Some(old), later) => {
@@ -112,10 +112,10 @@ impl Arguments {
             let json = || json!({ "key": key, "action": verb, "note": note });
             changes.progress.print(&report.item(format!("{verb:6}  {key}{remark}\n"), json));
             if verb != "leave" {
-                plan.add(changed).map_err(|error| failed(format!("a temporary file: {error}")))?;
+                plan.add(changed).map_err(|error| failed(format!("temporary file: {error}")))?;
             }
         }
-        let text = format!("Keys to be as they were at {then}: {}.\n", plan.len());
+        let text = format!("Keys to revert to {then}: {}.\n", plan.len());
         let json = json!({ "to": then.revision(), "planned": plan.len(), "dryRun": self.dry_run });
         changes.progress.print(&report.fields(text, &json));
         Ok(plan)
@@ -138,7 +138,7 @@ async fn lives(
     Ok(*known.entry(id).or_insert(answer.map_err(of_status)?.get_ref().ttl >= 0))
 }
 
-/// What a person must know about an object of Kubernetes that comes back.
+/// Returns a warning for the operator if restoring this Kubernetes object needs attention.
 async fn warning(
     old: &KeyValue,
     later: Option<&KeyValue>,
@@ -152,10 +152,10 @@ async fn warning(
     let is_ending = |kv: &KeyValue| field(&kubernetes::fields(&kv.key, &kv.value), ends).is_some();
     Ok(match (field(&fields, "kind"), field(&fields, "spec.volumeName")) {
         _ if field(&fields, ends).is_some() => {
-            Some("it was being deleted already, and will go again".to_owned())
+            Some("was already terminating and will be deleted again".to_owned())
         }
         (Some("Namespace"), _) if later.is_some_and(is_ending) => {
-            Some("it is still being deleted; wait until it is gone".to_owned())
+            Some("still being deleted; wait until it is gone".to_owned())
         }
         (Some("PersistentVolumeClaim"), Some(volume)) => {
             let key = format!("{registry}persistentvolumes/{volume}").into();
@@ -164,7 +164,7 @@ async fn warning(
                 .await?
                 .count
                 == 0;
-            is_gone.then(|| format!("its volume {volume} is gone, and does not come back"))
+            is_gone.then(|| format!("its volume {volume} is gone and will not be restored"))
         }
         _ => None,
     })

@@ -1,10 +1,10 @@
-//! `--adopt-etcd-data`: going on in the data directory of an etcd, as the same member of the same
-//! cluster.
+//! `--adopt-etcd-data`: takes over an etcd data directory in place, keeping the member and cluster
+//! IDs.
 //!
-//! First etcd's files are set aside, so that its log grows no more. The members then choose the one
-//! whose log goes furthest among a majority, which therefore has all that was acknowledged
-//! (`choice.rs`). That one imports its files; the others start empty, and Raft sends them the
-//! state. Each step can be interrupted, and is taken up again at the next start.
+//! etcd's files are moved aside first, so that its log stops growing. The members then elect the
+//! one with the most up-to-date log in a majority, which therefore holds every acknowledged write
+//! (`choice.rs`). The winner imports its files; the others start empty and receive the state
+//! through Raft. Every step can be interrupted and resumes at the next start.
 
 mod etcd_files;
 mod selection;
@@ -36,13 +36,13 @@ use base::{
     types::{Identity, MemberId},
 };
 
-/// Time between two rounds of asking the other members.
+/// Interval between polls of the other members.
 const ROUND: Duration = Duration::from_millis(100);
 
-/// How often the log says who is waited for.
+/// Interval between log messages that list the missing members.
 const TELLING: Duration = Duration::from_secs(10);
 
-/// Returns once this member has the state, or knows that another one has.
+/// Returns once this member has imported the state or knows that another member has won.
 pub(super) async fn adopt(
     config: &Config,
     data_dir: &DataDir,
@@ -58,7 +58,7 @@ pub(super) async fn adopt(
     let (term, index) = membership.last;
     info!(member = %identity.member, cluster = %identity.cluster, term, index, "adopting etcd's data");
     if membership.has_v2_keys {
-        warn!("etcd has keys of the v2 API, which are not adopted; they stay in etcd's files");
+        warn!("etcd v2 API keys are not adopted; they remain in etcd's files");
     }
 
     let told = || *claim.borrow();
@@ -74,7 +74,7 @@ pub(super) async fn adopt(
         if choose(config, dir, &membership, reach, &claim).await? {
             import(config, data_dir, left, &membership).await?;
         } else {
-            info!("the data of another member is adopted; this one copies it");
+            info!("another member's data was adopted; this member will replicate it");
         }
         Ok(identity)
     };
@@ -83,11 +83,11 @@ pub(super) async fn adopt(
             info!(command = etcd_files::way_back(config, &membership), "to go back to etcd, run this");
             adopted
         }
-        _ = join_all(telling), if !config.peers.listen.is_empty() => unreachable!("they tell for ever"),
+        _ = join_all(telling), if !config.peers.listen.is_empty() => unreachable!("claim servers never exit"),
     }
 }
 
-/// Whether this member's data is the one that the cluster goes on with.
+/// Runs the election and returns whether this member's data was chosen.
 async fn choose(
     config: &Config,
     dir: &Path,
@@ -98,7 +98,7 @@ async fn choose(
     let Membership { identity, members, .. } = membership;
     let voters: Vec<u64> = members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
     let others = members.iter().filter(|member| member.id != identity.member.0);
-    // A member that was down for long may know none of today's members but by its flags.
+    // A member that was down for a long time may know the current members only from its flags.
     let flagged = config.founding.members.iter().filter(|(name, _)| *name != config.name);
     let flagged = flagged.flat_map(|(_, urls)| urls).map(ToString::to_string);
     let urls: BTreeSet<String> =
@@ -121,7 +121,7 @@ async fn choose(
             Next::Wait => own.stand,
         };
         if stand != own.stand {
-            // On disk before anybody hears of it.
+            // Persist the vote before publishing it.
             etcd_files::put_claim(dir, Claim { stand, ..own })?;
             claim.send_replace(Claim { stand, ..own });
         }
@@ -130,7 +130,7 @@ async fn choose(
         }
         if told.elapsed() >= TELLING {
             let is_there = |id| id == own.member || claims.iter().any(|claim| claim.member == id);
-            // One that has never started has no name.
+            // A member that has never started has no name.
             let missing = members.iter().filter(|it| !is_there(it.id)).map(|it| match &*it.name {
                 "" => it.peer_ur_ls.join(","),
                 name => name.to_owned(),
@@ -159,7 +159,7 @@ async fn import(
     };
     let format = Format::of(config.settings.store_format).unwrap_or(Format::NEWEST);
     let settled = off_thread(move || {
-        // What an interrupted import has left.
+        // Remove the leftovers of an interrupted import.
         match fs::remove_dir_all(&state) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             Ok(()) | Err(_) => {}
@@ -168,6 +168,6 @@ async fn import(
         etcd_format::restore(Source::DataDir(&left), &storage, None, &restored, &mut |_, _| ())
     });
     let revision = settled.await.context("--adopt-etcd-data")?.revision.get();
-    info!(revision, "the data of this member is adopted");
+    info!(revision, "adopted this member's etcd data");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! With `--join`, a process whose member is damaged sets the data aside and comes back as another.
+//! Automatic rejoin: with `--join`, a member with corrupt data quarantines it and rejoins as a new
+//! member.
 
 use std::{fs, io, sync::Arc};
 
@@ -24,13 +25,13 @@ use base::{
     types::Identity,
 };
 
-/// Data that may lie aside. With more, it is the disk that is to be mended.
+/// Maximum number of quarantined copies. More than this points to a faulty disk.
 const SET_ASIDE_MAX: usize = 3;
 
-/// Less can be guessed.
+/// A shorter join token could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// What flags and the files that they name say of backups, joining and rebuilding.
+/// Builds the backup, join and source rebuild options from the flags and the files they name.
 pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
     for warning in config.care.backup.iter().flat_map(|access| access.warnings()) {
         warn!("{warning}");
@@ -68,7 +69,7 @@ pub(super) fn options(config: &Config) -> anyhow::Result<admin::Options> {
     })
 }
 
-/// Whether the peer listeners accept the certificates of clients.
+/// Returns whether the peer listeners would accept client certificates.
 fn clients_may_join(config: &Config) -> bool {
     let (tls::Source::Files(peers), tls::Source::Files(clients)) =
         (&config.peers.tls, &config.clients.tls)
@@ -89,19 +90,20 @@ fn token(config: &Config) -> anyhow::Result<Option<Bytes>> {
     let token = base::text_encoding::secret(&base::small_file::read(path).with_context(about)?);
     ensure!(
         token.len() >= TOKEN_BYTES_MIN,
-        "{}: too short; make one with `openssl rand -hex 32`",
+        "{}: too short; generate one with `openssl rand -hex 32`",
         about()
     );
     Ok(Some(Admits::digest(&token)))
 }
 
-/// Whether a member without an identity asks to join. What etcd has left is adopted, once.
+/// Returns whether a member without an identity should request to join. Existing etcd data is
+/// adopted instead, but only once.
 pub(super) fn joins(config: &Config) -> bool {
     let dir = &config.data_dir;
     config.care.joins() && (!adopt::is_adopted(dir) || data_dir::count_set_aside(dir) > 0)
 }
 
-/// Returns once the cluster has this member on its list.
+/// Joins the cluster. Returns once this member is in the member list.
 pub(super) async fn join(
     config: &Config,
     data_dir: &DataDir,
@@ -110,23 +112,23 @@ pub(super) async fn join(
     let urls = config.care.join.iter().map(|url| url.as_str().parse::<PeerUrl>());
     let urls = urls.collect::<Result<Vec<_>, _>>().context("--join")?;
     let own: Vec<String> = config.peers.advertise.iter().map(ToString::to_string).collect();
-    // The same after a restart, and another one with other data.
+    // The ID is stable across restarts, but changes with the data directory.
     let id = ids::member_id(&own, "", Some(data_dir.incarnation()));
     let token = token(config)?.unwrap_or_default();
     let asked = JoinAsked { token, ..config.labels.to_join(id, &config.name, own) };
     Ok(admin::ask_to_join(&*reach.network, reach.tls.as_ref(), &urls, &asked).await)
 }
 
-/// How closely the data is looked at.
+/// Depth of a corruption check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Look {
-    /// Whether its parts are there: before each start.
+    /// Checks that the log and state exist. Runs before every start.
     Glance,
-    /// All is read: after a failure.
+    /// Reads all data. Runs after a failure.
     Thorough,
 }
 
-/// Sets the data aside if the member joins and that is damaged. Returns whether it has.
+/// Quarantines the data if it is corrupt and the member can rejoin. Returns whether it did.
 pub(super) fn mend(config: &Config, look: Look) -> anyhow::Result<bool> {
     let what = joins_again(config).then(|| damage(config, look)).flatten();
     what.map_or(Ok(false), |what| set_aside(config, &what).map(|()| true))
@@ -140,16 +142,17 @@ pub(super) fn set_aside(config: &Config, what: &str) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     ensure!(
         data_dir::count_set_aside(dir) < SET_ASIDE_MAX,
-        "--data-dir {}: {what}; data was set aside there {SET_ASIDE_MAX} times already: check the \
-         disk, and remove the folders damaged-*",
+        "--data-dir {}: {what}; data was quarantined {SET_ASIDE_MAX} times already: check the \
+         disk and remove the damaged-* directories",
         dir.display()
     );
     let aside = data_dir::set_aside(dir, adopt::wal_dir(config).as_deref())?;
-    warn!(what, aside = %aside.display(), "set damaged data aside; joining as a new member");
+    warn!(what, aside = %aside.display(), "quarantined corrupt data; joining as a new member");
     Ok(())
 }
 
-/// `None` also where it can't be told, or another process has the directory.
+/// Describes any corruption found. Also returns `None` if the check is inconclusive or another
+/// process holds the directory.
 fn damage(config: &Config, look: Look) -> Option<String> {
     let token = Token { value: &config.founding.token, is_set: false };
     let data_dir = match DataDir::open(&config.data_dir, token) {
@@ -167,10 +170,10 @@ fn damage(config: &Config, look: Look) -> Option<String> {
         let has_segments =
             |files: fs::ReadDir| files.flatten().any(|file| is_segment(file.file_name()));
         let has_log = log_files.into_iter().chain(fs::read_dir(data_dir.log())).any(has_segments);
-        return (has_log || has_state).then(|| "it is not noted whose data this is".to_owned());
+        return (has_log || has_state).then(|| "member identity is missing".to_owned());
     }
     if !has_state {
-        return Some("its state is gone".to_owned());
+        return Some("state directory is missing".to_owned());
     }
     if has_log && look == Look::Glance {
         return None;
@@ -181,8 +184,8 @@ fn damage(config: &Config, look: Look) -> Option<String> {
         Err(error) => return error.is_damage().then(|| error.to_string()),
     };
     if !has_log {
-        // A restored state is of term 0, and has none yet.
-        return storage.durable().filter(|id| id.term > 0).map(|_| "its log is gone".to_owned());
+        // A freshly restored state has term 0 and no log yet.
+        return storage.durable().filter(|id| id.term > 0).map(|_| "Raft log is missing".to_owned());
     }
     match Log::open(Arc::new(log::OsFiles), log_options(&data_dir)) {
         Err(error @ (log::Error::Corrupt { .. } | log::Error::Missing { .. })) => {

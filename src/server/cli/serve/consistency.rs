@@ -1,8 +1,8 @@
-//! The consistency of reads that ask for none, from the flags.
+//! Default read consistency, from the flags.
 
 use crate::{config::Config, grpc, node::Node};
 
-/// Has the member prepare for reads with these defaults.
+/// Returns the configured defaults and prepares the member to serve reads at those levels.
 pub(super) fn defaults(config: &Config, node: &Node) -> grpc::Defaults {
     let flags = &config.consistency;
     for (_, default) in &flags.listeners {

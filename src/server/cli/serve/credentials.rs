@@ -1,4 +1,4 @@
-//! Reading the keys that tokens are signed with.
+//! Loads authentication options and token signing keys.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::{
 };
 use base::tls;
 
-/// What the flags say about credentials, with the keys that they name.
+/// Builds the authentication options from the flags, reading any JWT key files.
 pub(super) fn load(config: &Config) -> Result<Options, JwtError> {
     let Auth { token, bcrypt_cost } = config.auth.clone();
     let tokens = match token {

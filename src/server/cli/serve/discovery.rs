@@ -1,4 +1,4 @@
-//! Finds the founding members of the cluster, for a member whose flags do not list them all.
+//! Discovery of the initial cluster members through DNS SRV records or etcd's v3 discovery service.
 
 mod dial;
 mod members;
@@ -15,15 +15,15 @@ use crate::{
 };
 use registry::Meeting;
 
-/// Completes the list of founding members, for a member without data. May wait for the others for
-/// as long as they take.
+/// Discovers the initial cluster for a member without data. May wait indefinitely for the other
+/// members.
 pub(super) async fn complete(config: &mut Config) -> anyhow::Result<()> {
     let founding = match &config.discovery {
         Discovery::None => return Ok(()),
         Discovery::Srv(domain) => {
             let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
             of_domain(
-                &resolver.context("cannot read the settings of the resolver")?,
+                &resolver.context("failed to read the DNS resolver configuration")?,
                 domain,
                 config,
             )
@@ -36,7 +36,7 @@ pub(super) async fn complete(config: &mut Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// For a member that has data, and so knows its cluster.
+/// Warns that discovery is skipped because the member already has data.
 pub(super) fn ignore(config: &Config) {
     if let Discovery::Registry(_) = config.discovery {
         warn!("discovery token is ignored since cluster already initialized; valid logs are found");

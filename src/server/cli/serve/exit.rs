@@ -1,4 +1,4 @@
-//! What becomes of a process whose member has ended by itself.
+//! Decides what the process does after its member stops on its own.
 
 use std::process::ExitCode;
 
@@ -14,17 +14,18 @@ const REPLACE_MEMBER: &str = "remove the member and add it again with an empty d
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Then {
     End(ExitCode),
-    /// Told not to wait for anything more.
+    /// Exit without waiting for a graceful shutdown.
     EndAtOnce,
     StartAgain,
-    /// Its data is of no more use.
+    /// The member's data is no longer usable.
     Damaged,
 }
 
-/// Says why the member has ended, and does what has to be done before it starts again.
+/// Logs why the member stopped, persists anything that a restart needs, and returns the next
+/// action.
 pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
     match ended {
-        // Not a failure: a supervisor that restarts failed processes must leave this one alone.
+        // Exit successfully, so that a supervisor does not restart the process.
         Ended::Removed => {
             warn!("the member has been permanently removed from the cluster");
             warn!("data-dir used by this member must be removed");
@@ -32,8 +33,8 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
         }
         Ended::LeftOut => {
             warn!(
-                "the cluster was recovered by force without this member, after the loss of a \
-                 majority, and is another one since: it has no place for this member's data"
+                "the cluster lost quorum and was recovered by force without this member; this \
+                 member's data is not valid in the new cluster"
             );
             warn!(
                 "to join it, remove data-dir, add the member to the cluster, and start it with \
@@ -46,21 +47,21 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
                 let (cluster_id, revision) = (ClusterId(recovery.cluster_id), recovery.revision);
                 warn!(
                     %cluster_id, revision,
-                    "told to go on without the others: from now on the member is a cluster of its own"
+                    "forced recovery requested; restarting as a single-member cluster"
                 );
                 return Then::StartAgain;
             }
-            Err(error) => error!(%error, "cannot note that the member is a cluster of its own"),
+            Err(error) => error!(%error, "failed to persist the forced recovery"),
         },
         Ended::DataLost => {
             error!(
-                "the cluster knows this member with another data directory: its data was lost, and \
-                 with it what it has promised; remove the member and add it again"
+                "the cluster knows this member with another data directory: its data was lost, \
+                 including its votes and acknowledged entries; remove the member and add it again"
             );
             return Then::Damaged;
         }
         Ended::Diverged(reason) => {
-            error!(reason, "the data of this member is not the cluster's; {REPLACE_MEMBER}");
+            error!(reason, "this member's data has diverged from the cluster; {REPLACE_MEMBER}");
             if let Err(error) = serving.mark_diverged(&reason) {
                 error!(%error, "cannot mark the data directory as diverged");
             }
@@ -68,8 +69,8 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
         }
         Ended::Damaged => return Then::Damaged,
         Ended::Failed(reason) => {
-            error!(reason, "the member can't go on");
-            // Nothing is left in which a look at the files could find damage.
+            error!(reason, "member stopped on a fatal error");
+            // The files are gone, so a corruption check would find nothing.
             if !serving.is_intact() {
                 return Then::Damaged;
             }
@@ -78,12 +79,13 @@ pub(super) fn next(ended: Ended, serving: &Serving) -> Then {
     Then::End(ExitCode::FAILURE)
 }
 
-/// Refuses a data directory that was marked as diverged, unless it is to found a new cluster.
+/// Rejects a data directory marked as diverged, unless `--force-new-cluster` is set.
 pub(super) fn refuse_diverged(config: &Config, data_dir: &DataDir) -> anyhow::Result<()> {
     let Some(reason) = data_dir.divergence() else { return Ok(()) };
     anyhow::ensure!(
         config.settings.force_new_cluster,
-        "--data-dir {}: the data of this member is not the cluster's: {reason}; {REPLACE_MEMBER}",
+        "--data-dir {}: this member's data has diverged from the cluster: {reason}; \
+         {REPLACE_MEMBER}",
         data_dir.path().display()
     );
     Ok(data_dir.clear_divergence()?)

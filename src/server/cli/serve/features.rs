@@ -1,11 +1,11 @@
-//! Which of etcd's feature gates are on, for the metrics.
+//! State of etcd's feature gates, for export as metrics.
 
 use crate::{
     config::{Config, Gate, Stage},
     http::Feature,
 };
 
-/// All of etcd's gates by name, and the two that stand for a whole stage.
+/// Returns all of etcd's feature gates, plus `AllAlpha` and `AllBeta`.
 pub(super) fn of(config: &Config) -> Vec<Feature> {
     let stage = |stage| match stage {
         Stage::Alpha => "ALPHA",

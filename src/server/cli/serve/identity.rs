@@ -1,5 +1,5 @@
-//! Which member of which cluster a process is: according to its data, or else to flags and other
-//! members.
+//! Determines the member and cluster IDs: from the data directory, or else from the flags and the
+//! other members.
 
 use std::sync::Arc;
 
@@ -21,14 +21,14 @@ use base::{
     types::{Identity, MemberId},
 };
 
-/// How other members are reached.
+/// Network and TLS settings for connecting to peers.
 pub(super) struct Reach {
     pub(super) network: Arc<dyn Network>,
     pub(super) tls: Option<Tls>,
 }
 
 impl Reach {
-    /// The cluster as the member at this URL knows it.
+    /// Fetches the membership from the peer at `url`.
     async fn cluster_at(&self, url: &str) -> Result<Cluster, String> {
         let url: PeerUrl = url.parse().map_err(|error: UrlError| error.to_string())?;
         let fetched = fetch_members(&*self.network, self.tls.as_ref(), &url).await;
@@ -36,10 +36,10 @@ impl Reach {
     }
 }
 
-/// Which member of which cluster this is, and the members that found the cluster.
+/// This member's identity, and the initial members to bootstrap with.
 pub(super) struct Who {
     pub(super) identity: Identity,
-    /// Empty when the cluster exists.
+    /// Empty if the cluster already exists.
     pub(super) founders: Vec<Member>,
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn identify(
     let founders = founders(&config.founding);
     let own = founders.iter().find(|member| member.name == config.name);
     if let Some(identity) = data_dir.identity() {
-        // A member that stopped before its cluster was founded founds it now.
+        // Resume a bootstrap that was interrupted.
         let new = config.founding.state == ClusterState::New
             && ids::cluster_id(founders.iter().map(|member| MemberId(member.id)))
                 == identity.cluster;
@@ -74,8 +74,8 @@ pub(super) async fn identify(
             let cluster = ids::cluster_id(founders.iter().map(|member| MemberId(member.id)));
             let identity = Identity { cluster, member: MemberId(own.id) };
             let others = refuse_second_bootstrap(config, identity, &founders, reach).await?;
-            // An empty majority would outvote the restored member. As members that join, they get
-            // its state instead.
+            // A majority of empty members would outvote a restored member. Join instead of
+            // bootstrapping, to receive its state.
             let is_restored = others.iter().any(|other| is_restored(other, identity));
             Ok(Who { identity, founders: if is_restored { Vec::new() } else { founders } })
         }
@@ -86,8 +86,8 @@ pub(super) async fn identify(
     }
 }
 
-/// The command that makes the member a cluster of its own, if its flags or a forced recovery ask
-/// for that.
+/// Returns the command that turns this member into a single-member cluster, if
+/// `--force-new-cluster` or a forced recovery requires it.
 pub(super) fn forced(
     config: &Config,
     data_dir: &DataDir,
@@ -106,7 +106,7 @@ pub(super) fn forced(
     (config.settings.force_new_cluster || recovery.is_some()).then_some(request)
 }
 
-/// The members that the flags name, with the ids that etcd would give them.
+/// Returns the members of `--initial-cluster`, with the IDs that etcd would assign.
 pub(crate) fn founders(founding: &Founding) -> Vec<Member> {
     let members = founding.members.iter().map(|(name, urls)| {
         let peer_ur_ls: Vec<String> = urls.iter().map(ToString::to_string).collect();
@@ -116,8 +116,9 @@ pub(crate) fn founders(founding: &Founding) -> Vec<Member> {
     members.collect()
 }
 
-/// A member that comes to a running cluster without data has lost it, and with it the votes that it
-/// gave: it must not come back under its old id. Returns the cluster as each other founder has it.
+/// Fails if this member has already run in the cluster: it has lost its data, including its votes,
+/// and must not return under its old ID. Returns the membership reported by each reachable initial
+/// member.
 async fn refuse_second_bootstrap(
     config: &Config,
     identity: Identity,
@@ -127,7 +128,7 @@ async fn refuse_second_bootstrap(
     let mut answers = Vec::new();
     for other in founders.iter().filter(|member| member.id != identity.member.0) {
         for url in &other.peer_ur_ls {
-            // A member that does not answer is taken not to have started either.
+            // Assume that an unreachable member has not started yet.
             let Ok(cluster) = reach.cluster_at(url).await else { continue };
             let mut own = cluster.members.iter().filter(|it| it.id == identity.member.0);
             if cluster.id == identity.cluster && own.any(|member| has_run(&cluster, member)) {
@@ -135,8 +136,8 @@ async fn refuse_second_bootstrap(
             }
             anyhow::ensure!(
                 !cluster.former.contains(&identity.cluster),
-                "--initial-cluster-state=new: cluster {} exists: it was recovered by force, as {url} \
-                 says, and is {} since; add this member to it and start it with \
+                "--initial-cluster-state=new: cluster {} exists: according to {url}, it was \
+                 recovered by force and is now {}; add this member to it and start it with \
                  --initial-cluster-state=existing",
                 identity.cluster,
                 cluster.id
@@ -147,27 +148,27 @@ async fn refuse_second_bootstrap(
     Ok(answers)
 }
 
-/// Whether another member holds a state of this cluster although no member has run in it yet.
+/// Returns whether a peer holds state for this cluster although no member has started in it yet.
 fn is_restored(cluster: &Cluster, identity: Identity) -> bool {
     cluster.id == identity.cluster
         && !cluster.members.is_empty()
         && !cluster.members.iter().any(|member| has_run(cluster, member))
 }
 
-/// A member that has started has told the others; an etcd does so by its client URLs.
+/// Returns whether `member` has ever started. An etcd member shows this by publishing client URLs.
 fn has_run(cluster: &Cluster, member: &Member) -> bool {
     !member.client_ur_ls.is_empty() || cluster.started.contains(&MemberId(member.id))
 }
 
 fn already_bootstrapped(id: MemberId, config: &Config) -> anyhow::Error {
     anyhow::anyhow!(
-        "--data-dir={}: member {id} has already been bootstrapped, and its data is not here; if it \
-         is lost, remove the member and add it again",
+        "--data-dir={}: member {id} has already been bootstrapped, but its data is not here; if \
+         it is lost, remove the member and add it again",
         config.data_dir.display()
     )
 }
 
-/// The member of the cluster that has this one's peer URLs.
+/// Finds the cluster member with this member's peer URLs.
 fn row_of<'a>(own: &Member, cluster: &'a Cluster) -> Option<&'a Member> {
     let by_letters = |member: &&Member| {
         let sorted = |urls: &[String]| {
@@ -177,13 +178,13 @@ fn row_of<'a>(own: &Member, cluster: &'a Cluster) -> Option<&'a Member> {
         };
         sorted(&member.peer_ur_ls) == sorted(&own.peer_ur_ls)
     };
-    // Host names are resolved only if the texts do not match.
+    // Resolve host names only if there is no literal match.
     let row = cluster.members.iter().find(by_letters);
     let is_there = |member: &&Member| same_places(&member.peer_ur_ls, &own.peer_ur_ls);
     row.or_else(|| cluster.members.iter().find(is_there))
 }
 
-/// Asks the members of a running cluster which of them this one is.
+/// Fetches this member's identity from the members of a running cluster.
 async fn join(
     config: &Config,
     own: &Member,
@@ -215,8 +216,8 @@ async fn join(
         }
     }
     anyhow::bail!(
-        "error validating peerURLs: --initial-cluster-state=existing, and no member of \
-         --initial-cluster tells who this one is: {}",
+        "error validating peerURLs: --initial-cluster-state=existing, but no member of \
+         --initial-cluster could identify this member: {}",
         trouble.join("; ")
     )
 }

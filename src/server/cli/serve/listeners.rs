@@ -1,4 +1,4 @@
-//! What each kind of listener serves to clients.
+//! Maps each kind of client listener to the services it exposes.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use crate::{
 };
 use base::telemetry::Level;
 
-/// Which flag a listener comes from.
+/// The flag that configured a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Door {
-    /// `--listen-client-urls`: gRPC, and pages unless they have listeners of their own.
+    /// `--listen-client-urls`: gRPC, plus HTTP unless that has its own listeners.
     Clients,
     /// `--listen-client-http-urls`.
     Pages,
@@ -23,7 +23,7 @@ pub(super) enum Door {
     Metrics,
 }
 
-/// All that is served to clients.
+/// All client-facing services.
 pub(super) struct Doors<'a> {
     pub(super) config: &'a Config,
     pub(super) node: &'a Node,
@@ -32,7 +32,7 @@ pub(super) struct Doors<'a> {
 }
 
 impl Doors<'_> {
-    /// `url` is the listener's, as its flag has it.
+    /// Returns the services of a listener. `url` is the URL as given in its flag.
     pub(super) fn front(&self, door: Door, url: &Url, is_secure: bool) -> Front {
         let none = http::no_pages;
         let services = match self.config.consistency.of_listener(url) {

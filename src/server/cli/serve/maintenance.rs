@@ -1,4 +1,4 @@
-//! What a member does on its own because flags ask for it.
+//! Background tasks enabled by flags: auto-compaction and defragmentation at startup.
 
 use futures::{FutureExt, future::BoxFuture};
 
@@ -7,7 +7,7 @@ use crate::{
     node::{Node, Role, auto_compaction},
 };
 
-/// Each runs until it is done or dropped.
+/// Returns the enabled tasks. Each runs until it finishes or is dropped.
 pub(super) fn work(config: &Config, node: &Node) -> Vec<BoxFuture<'static, ()>> {
     let mut work = Vec::new();
     // A witness has nothing to compact.

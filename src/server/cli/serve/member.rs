@@ -1,4 +1,4 @@
-//! Makes a member from its configuration: its identity, what it listens on, what it serves.
+//! Assembles a member from its configuration: identity, listeners and services.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -29,25 +29,25 @@ use base::{
     types::Format,
 };
 
-/// Bytes of the newest log entries kept in memory: members that are a little behind, and the state
-/// machine, read them without touching the disk.
+/// Size of the cache of recent log entries. It lets the state machine and slightly lagging
+/// followers be served without disk reads.
 const LOG_CACHE_BYTES: usize = 16 << 20;
 
-/// TLS for each kind of connection; `None` for plain ones.
+/// TLS configuration for client and peer connections; `None` means plaintext.
 pub(super) struct Tls {
     pub(super) clients: Option<ServerTls>,
     pub(super) peers: Option<PeerTls>,
 }
 
-/// Peers are both servers and clients.
+/// Peer TLS configuration. A member both accepts and dials peer connections.
 pub(super) struct PeerTls {
     pub(super) server: ServerTls,
     pub(super) client: ClientTls,
-    /// Hold members to the addresses in their certificates.
+    /// Verify a peer's address against the SANs in its certificate.
     pub(super) check_address: bool,
 }
 
-/// A member that serves clients. Its directory stays taken until it has stopped.
+/// A running member and its client listeners. Holds the data directory lock until dropped.
 pub(super) struct Serving {
     member: Running,
     listeners: TaskTracker,
@@ -55,7 +55,7 @@ pub(super) struct Serving {
     data_dir: DataDir,
 }
 
-/// Starts a member and serves clients as soon as it takes part in the cluster.
+/// Starts a member, then its client listeners.
 pub(super) async fn start(
     mut config: Config,
     mut data_dir: DataDir,
@@ -73,7 +73,7 @@ pub(super) async fn start(
     let options = options(&config, &data_dir, who, reach, threads)?;
     let (is_intact, scratch) = (Arc::new(data_dir.is_intact()), Some(data_dir.snapshots()));
     let start_number = data_dir.count_start().unwrap_or_else(|error| {
-        warn!(%error, "cannot count this start in the data directory");
+        warn!(%error, "failed to persist the start counter");
         0
     });
     let care = admin::Options { is_intact: Some(is_intact), scratch, start_number, ..care };
@@ -108,33 +108,33 @@ pub(super) async fn start(
 }
 
 impl Serving {
-    /// Returns when the cluster knows this member and it serves.
+    /// Waits until the member is known to the cluster and ready to serve.
     pub(super) async fn ready(&self) {
         self.member.ready().await;
     }
 
-    /// Returns when the member has stopped by itself.
+    /// Waits until the member stops on its own.
     pub(super) async fn ended(&self) -> Ended {
         self.member.ended().await
     }
 
-    /// Notes that the member is to be a cluster of its own when it starts again.
+    /// Persists that the member must restart as a single-member cluster.
     pub(super) fn begin_recovery(&self, recovery: Recovery) -> Result<(), data_dir::Error> {
         self.data_dir.begin_recovery(recovery)
     }
 
-    /// Marks the data directory, so that no member starts on it again.
+    /// Marks the data directory as diverged, which prevents further starts.
     pub(super) fn mark_diverged(&self, reason: &str) -> std::io::Result<()> {
         self.data_dir.mark_diverged(reason)
     }
 
-    /// Whether the data directory is still there, and this member's.
+    /// Returns whether the data directory still exists and belongs to this member.
     pub(super) fn is_intact(&self) -> bool {
         self.data_dir.is_intact()()
     }
 
-    /// Ends a member that has stopped by itself: waiting requests are answered, and connections end
-    /// as clients expect them to.
+    /// Cleans up after the member has stopped on its own: responds to pending requests and closes
+    /// connections gracefully.
     pub(super) async fn close(&self) {
         self.member.stop().await;
         self.stopping.cancel();
@@ -142,7 +142,7 @@ impl Serving {
         self.listeners.wait().await;
     }
 
-    /// Hands over leadership, lets requests under way finish, closes the files.
+    /// Shuts down gracefully: transfers leadership, drains in-flight requests and closes the files.
     pub(super) async fn stop(&self) {
         self.member.hand_over().await;
         self.stopping.cancel();
@@ -167,7 +167,7 @@ fn network(config: &Config) -> Arc<dyn Network> {
     Arc::new(Proxied { sockets, proxies: config.proxies.clone() })
 }
 
-/// The first address under which others reach this member from other machines, as in etcd.
+/// Returns the first advertised peer IP that is neither loopback nor unspecified, as etcd does.
 fn local_address(config: &Config) -> Option<IpAddr> {
     let addresses = config.peers.advertise.iter().filter_map(|url| match &url.place {
         Place::Tcp { host, .. } => host.parse::<IpAddr>().ok(),
@@ -190,7 +190,7 @@ fn options(
     reach: Reach,
     threads: Threads,
 ) -> anyhow::Result<Options> {
-    // A listener for all addresses takes what the others leave of its port.
+    // Bind wildcard listeners last, so that they take only the remaining addresses of their port.
     let mut urls: Vec<_> = config.peers.listen.iter().collect();
     urls.sort_by_key(|listen| listen.is_for_all());
     let urls = urls.into_iter().map(|listen| listen.url.as_str().parse::<PeerUrl>());
@@ -232,7 +232,8 @@ pub(super) fn log_options(data_dir: &DataDir) -> log::Options {
     log::Options { dir: data_dir.log(), group: 0, segment_bytes, cache_bytes: LOG_CACHE_BYTES }
 }
 
-/// The formats that this program knows, and that it may find in its directory.
+/// Returns the newest format that this binary supports and the format recorded in the data
+/// directory.
 fn formats(data_dir: &DataDir) -> Formats {
     let noted = data_dir.noted();
     let note = {
@@ -242,7 +243,7 @@ fn formats(data_dir: &DataDir) -> Formats {
     Formats::new(Format::NEWEST, noted.format(), Arc::new(note))
 }
 
-/// The members' addresses, as the flags have them.
+/// Collects the peer URLs that the flags give for this member and the others.
 fn advertised(config: &Config, data_dir: &DataDir) -> Result<Advertised, data_dir::Error> {
     let texts = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
     let urls: Vec<String> = match config.peer_urls_are_set {

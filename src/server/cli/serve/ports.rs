@@ -1,5 +1,5 @@
-//! The ports for clients: which there are, what each serves, and how many connections there is room
-//! for.
+//! Binds and serves the client listeners, and derives the connection limit from the file descriptor
+//! limit.
 
 use std::sync::Arc;
 
@@ -20,21 +20,20 @@ use base::{
     tls::ServerTls,
 };
 
-/// Connections that may wait to be accepted: as many as the system allows.
+/// Accept backlog. The kernel caps it at the system maximum.
 const BACKLOG: u32 = i32::MAX as u32;
 
-/// Files reserved for the log, the other members and the rest of the program; as many as etcd
-/// reserves.
+/// File descriptors reserved for the Raft log, peers and other internal use, as in etcd.
 const OWN_FILES: u64 = 150;
 
-/// One in this many files is reserved for the state: twice what one generation of it keeps open,
-/// since an incoming snapshot is a second one.
+/// One in this many file descriptors is reserved for RocksDB: twice what one instance keeps open,
+/// because an incoming snapshot opens a second.
 const STATE_PART: u64 = 4;
 
-/// Connections that are served however few files there may be.
+/// Minimum connection limit, however low the file descriptor limit is.
 const CONNECTIONS_MIN: u64 = 32;
 
-/// The sockets of all flags for clients, not served yet.
+/// Client listeners that are bound but not yet serving.
 pub(super) struct Ports {
     bound: Vec<Port>,
     places: Places,
@@ -43,13 +42,13 @@ pub(super) struct Ports {
 struct Port {
     door: Door,
     address: Address,
-    /// As the flag has them: two if clients may connect both with TLS and without.
+    /// URLs as given in the flag; two if the port accepts both TLS and plaintext.
     urls: Vec<Url>,
     listener: http::Listener,
 }
 
 impl Ports {
-    /// Binds all ports that the flags name.
+    /// Binds all configured client listeners.
     pub(super) async fn bind(config: &Config) -> anyhow::Result<Ports> {
         let flags = [
             (Door::Clients, "--listen-client-urls", &config.clients.listen),
@@ -79,12 +78,12 @@ impl Ports {
         Ok(Ports { bound, places: Places::new(connections_max()) })
     }
 
-    /// Has connections counted.
+    /// Registers the connection metrics.
     pub(super) fn register(&self, registry: &mut Registry) {
         self.places.register(registry);
     }
 
-    /// Lets clients in until `stopping`.
+    /// Accepts clients until `shutdown` is cancelled.
     pub(super) fn serve(
         self,
         doors: &Doors<'_>,
@@ -103,7 +102,7 @@ impl Ports {
 }
 
 impl Port {
-    /// Whether the URL is a second one for this port: one with TLS, the other without.
+    /// Returns whether `listen` is the TLS or plaintext counterpart of this port's URL.
     fn also_serves(&self, door: Door, listen: &ListenUrl) -> bool {
         self.door == door
             && self.address == listen.address
@@ -146,7 +145,7 @@ async fn socket(address: &Address, shared: bool) -> std::io::Result<http::Listen
     })
 }
 
-/// The URL with the port that was bound, which the system chooses for port 0.
+/// Returns `url` with the bound port, which the system chooses if the URL has port 0.
 fn with_port(url: &Url, port: u16) -> String {
     let scheme = if url.tls { "https" } else { "http" };
     match &url.place {
@@ -158,7 +157,7 @@ fn with_port(url: &Url, port: u16) -> String {
 
 const TRAFFIC: &str = "grpc+http";
 
-/// In etcd's words, which people and tests look for.
+/// Logs etcd's message, which operators and tests search for.
 fn tell_served(url: &str, securely: bool) {
     let address = url.split_once("://").map_or("", |(_, address)| address);
     if securely {
@@ -171,9 +170,9 @@ fn tell_served(url: &str, securely: bool) {
     }
 }
 
-/// How many connections of clients there is room for.
+/// Returns the maximum number of client connections.
 fn connections_max() -> usize {
-    // If the limit is unknown, the usual default.
+    // Assume the usual default if the limit is unknown.
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(limit, _)| limit);
     let connections = room(limit);
     if connections == CONNECTIONS_MIN {

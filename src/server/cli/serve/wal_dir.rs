@@ -1,8 +1,9 @@
-//! `--wal-dir`: the Raft log on a disk of its own.
+//! `--wal-dir`: keeps the Raft log on a separate disk.
 //!
-//! The data directory keeps a symbolic link to it, so that the log is found again without the flag,
-//! and the place says whose log it is: an unmounted disk is not taken for an empty log. A link to a
-//! place within the data directory is relative, so a copy of the directory has a log of its own.
+//! The data directory holds a symlink to the WAL directory, so the log is found even without the
+//! flag. The WAL directory holds an owner file, so an unmounted disk is not mistaken for an empty
+//! log. A link to a path inside the data directory is relative, so a copy of the data directory
+//! uses its own log.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -18,7 +19,7 @@ use base::data_dir::{DataDir, LOST_AND_FOUND, is_set_aside};
 /// Holds the data directory's incarnation, in hex.
 const OWNER_FILE: &str = "member";
 
-/// Prepares the place of the log: makes it and links to it, or checks that it is still the same.
+/// Creates and links the WAL directory, or verifies the existing link.
 pub(super) fn prepare(data_dir: &DataDir, asked: Option<&Path>) -> anyhow::Result<()> {
     let owner = format!("{:016x}\n", data_dir.incarnation());
     prepare_at(&data_dir.log(), asked, &owner)
@@ -37,8 +38,8 @@ fn prepare_at(log: &Path, asked: Option<&Path>, owner: &str) -> anyhow::Result<(
                 && fs::canonicalize(asked).ok() != fs::canonicalize(&place).ok()
             {
                 bail!(
-                    "--wal-dir {}: the log is in {}; leave the flag out and it stays there, or stop \
-                     the member, move the files to the new place and remove {}",
+                    "--wal-dir {}: the log is in {}; omit the flag to keep it there, or stop the \
+                     member, move the files to the new directory and remove {}",
                     asked.display(),
                     place.display(),
                     log.display()
@@ -63,7 +64,7 @@ fn prepare_at(log: &Path, asked: Option<&Path>, owner: &str) -> anyhow::Result<(
     }
 }
 
-/// The data directory.
+/// Returns the data directory.
 fn home(log: &Path) -> &Path {
     log.parent().unwrap_or(Path::new("."))
 }
@@ -74,17 +75,18 @@ fn made(dir: &Path) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("--wal-dir {}", dir.display()))
 }
 
-/// But for data that was set aside, and the `lost+found` of a volume.
+/// Returns whether `dir` is empty, ignoring quarantined data and `lost+found`.
 fn is_empty(dir: &Path) -> io::Result<bool> {
     let is_ignored = |name: std::ffi::OsString| name == LOST_AND_FOUND || is_set_aside(&name);
     Ok(fs::read_dir(dir)?.all(|entry| entry.is_ok_and(|it| is_ignored(it.file_name()))))
 }
 
-/// A place that holds only this member's own mark is left by an interrupted start.
+/// Claims `wal_dir` and links to it. It may already contain this member's owner file from an
+/// interrupted start.
 fn link(log: &Path, asked: &Path, owner: &str) -> anyhow::Result<()> {
     let place = made(asked)?;
     if !is_empty(&place)? && check_owner(&place, owner).is_err() {
-        bail!("--wal-dir {} is not empty, and nothing in it is this member's", asked.display());
+        bail!("--wal-dir {} is not empty and does not belong to this member", asked.display());
     }
     let write = || {
         let path = place.join(OWNER_FILE);
@@ -104,7 +106,7 @@ fn check_owner(place: &Path, owner: &str) -> anyhow::Result<()> {
         Ok(found) if found == owner => Ok(()),
         Ok(_) => bail!("--wal-dir {} holds the log of another member", place.display()),
         Err(error) => Err(error).with_context(|| {
-            format!("--wal-dir {}: the log of this member is not there", place.display())
+            format!("--wal-dir {}: this member's log is missing", place.display())
         }),
     }
 }
@@ -136,15 +138,15 @@ mod tests {
 
         let other = dir.path().join("other");
         refuses(&log, Some(&other), "1\n", "the log is in");
-        refuses(&dir.path().join("log2"), Some(&place), "2\n", "nothing in it is this member's");
+        refuses(&dir.path().join("log2"), Some(&place), "2\n", "does not belong to this member");
         refuses(&log, None, "2\n", "holds the log of another member");
         fs::rename(&place, dir.path().join("gone")).unwrap();
-        refuses(&log, None, "1\n", "the log of this member is not there");
+        refuses(&log, None, "1\n", "this member's log is missing");
         fs::create_dir(&place).unwrap();
-        refuses(&log, Some(&place), "1\n", "the log of this member is not there");
+        refuses(&log, Some(&place), "1\n", "this member's log is missing");
     }
 
-    /// etcd's own default, which install scripts spell out.
+    /// `member/wal` is etcd's default, which install scripts often pass explicitly.
     #[test]
     fn a_place_within_the_data_directory_moves_with_it() {
         let dir = TempDir::new().unwrap();

@@ -1,5 +1,5 @@
-//! What people mistake for a saved file: a packed one, or a directory around one. The error says
-//! what it is, where reading it would only say that it is damaged.
+//! Detects paths that are commonly mistaken for a snapshot file: compressed files and directories.
+//! Parsing them would only report corruption.
 
 use std::{
     fs::{self, File},
@@ -10,7 +10,7 @@ use std::{
 use crate::etcd_format::LeftBehind;
 use base::tool::failure::{Failure, failed};
 
-/// How packed files begin, and what unpacks them.
+/// Magic numbers of compressed files, and the tools that decompress them.
 const PACKED: &[(&[u8], &str)] = &[
     (b"\x1f\x8b", "gunzip"),
     (b"BZh", "bunzip2"),
@@ -21,13 +21,14 @@ const PACKED: &[(&[u8], &str)] = &[
 ];
 
 /// # Errors
-/// The path can't be a saved file. An unreadable one is reported when it is read.
+/// Fails if `path` is a compressed file or a directory. An unreadable file is reported later, when
+/// it is read.
 pub(super) fn refuse(path: &str) -> Result<(), Failure> {
     let mut first = Vec::new();
     let begins = File::open(path).and_then(|file| file.take(8).read_to_end(&mut first));
     let packed = PACKED.iter().find(|(begin, _)| begins.is_ok() && first.starts_with(begin));
     if let Some((_, tool)) = packed {
-        return Err(failed(format!("{path} is packed: unpack it first, with {tool}")));
+        return Err(failed(format!("{path} is compressed: run {tool} on it first")));
     }
     if Path::new(path).is_dir() {
         return Err(failed(directory(path)));
@@ -40,14 +41,14 @@ fn directory(path: &str) -> String {
     let whole = fs::canonicalize(at).unwrap_or(at.to_owned());
     let above = |levels: usize| whole.ancestors().nth(levels).unwrap_or(&whole).display();
     if at.join("member/snap/db").is_file() {
-        format!("{path} is a data directory of etcd; the file in it is member/snap/db")
+        format!("{path} is an etcd data directory; its database file is member/snap/db")
     } else if at.join("snap/db").is_file() {
-        format!("{path} is a part of a data directory of etcd: give all of it, {}", above(1))
+        format!("{path} is inside an etcd data directory: specify its root, {}", above(1))
     } else if at.join("db").is_file() {
-        format!("{path} is a part of a data directory of etcd: give all of it, {}", above(2))
+        format!("{path} is inside an etcd data directory: specify its root, {}", above(2))
     } else if at.join("orrery.json").is_file() {
         format!(
-            "{path} is a data directory; `orrery snapshot save` makes a file of a running member"
+            "{path} is a data directory; use `orrery snapshot save` on a running member"
         )
     } else {
         format!("{path} is a directory")
@@ -55,12 +56,12 @@ fn directory(path: &str) -> String {
 }
 
 /// # Errors
-/// The data directory that etcd left behind lacks its log.
+/// Fails if the etcd data directory has no WAL.
 pub(super) fn refuse_without_log(left: &LeftBehind) -> Result<(), Failure> {
     match base::data_dir::has_etcd_log(&left.wal) {
         true => Ok(()),
         false => Err(failed(format!(
-            "there is no log of etcd in {}; if etcd ran with --wal-dir, name the same directory with \
+            "no etcd WAL in {}; if etcd ran with --wal-dir, pass that directory as \
              --source-wal-dir",
             left.wal.display()
         ))),

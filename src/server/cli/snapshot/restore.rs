@@ -1,4 +1,4 @@
-//! Makes a data directory from what was saved.
+//! `snapshot restore`: creates a data directory from a snapshot file or an etcd data directory.
 
 use std::{
     fs::File,
@@ -24,51 +24,53 @@ use base::{
     },
 };
 
-/// The SHA-256 at the end of a file, as etcdctl saves it.
+/// Length of the SHA-256 digest that ends a saved snapshot.
 const DIGEST_BYTES: u64 = 32;
 
-/// Sizes of files without a digest are multiples of this.
+/// The size of a database file without a digest is a multiple of this.
 const SECTOR_BYTES: u64 = 512;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// A snapshot file, or etcd's data directory, which is not changed.
+    /// Snapshot file or etcd data directory to restore from. It is not modified.
     #[arg(value_name = "FILE")]
     files: Vec<String>,
 
     #[command(flatten)]
     member: NewMember,
 
-    /// Ignored: the Raft log stays in the data directory.
+    /// Accepted for etcdutl compatibility; the Raft log stays in the data directory.
     #[arg(long, value_name = "DIR", default_value = "")]
     wal_dir: String,
 
-    /// The --wal-dir of the etcd whose data directory is restored.
+    /// WAL directory of the source, when restoring from the data directory of an etcd that ran with
+    /// --wal-dir.
     #[arg(long, value_name = "DIR")]
     source_wal_dir: Option<PathBuf>,
 
-    /// Skip the integrity check, for a file that was copied from a data directory.
+    /// Skip the snapshot integrity check. Required for a db file copied from a data directory.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     skip_hash_check: bool,
 
-    /// Ignored: there is no memory map.
+    /// Accepted for etcdutl compatibility and ignored: Orrery uses no memory map.
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     initial_memory_map_size: u64,
 
-    /// Add this to the latest revision, so that clients see no revision again.
+    /// Increase the latest revision by this amount, so that clients never see a revision reused.
+    /// Requires --mark-compacted.
     #[arg(long, value_name = "N", default_value_t = 0)]
     bump_revision: u64,
 
-    /// Compact all revisions up to the latest, so that watches start anew (only with
-    /// --bump-revision, which needs it).
+    /// Mark all revisions up to the latest as compacted, so that watchers relist. Required with
+    /// --bump-revision, and not allowed without it.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     mark_compacted: bool,
 }
 
-/// Mistakes in the command line are found before anything is written, and a later failure leaves
-/// nothing behind.
+/// Runs the restore. Arguments are validated before anything is written, and a later failure leaves
+/// no files behind.
 pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     let [file] = arguments.files.as_slice() else {
         let what = "snapshot restore requires exactly one argument";
@@ -123,7 +125,7 @@ fn fill(
     etcd_format::restore(source, &storage, bump, restored, &mut |done, of| progress.at(done, of))
 }
 
-/// Compares the file with the digest at its end.
+/// Verifies the file against its trailing digest.
 fn verify(path: &str, skip: bool) -> Result<(), Failure> {
     let unreadable = |error: std::io::Error| failed(format!("open {path}: {}", plain(&error)));
     let mut file = File::open(path).map_err(unreadable)?;
@@ -165,7 +167,7 @@ fn verify(path: &str, skip: bool) -> Result<(), Failure> {
     }
 }
 
-/// A line in etcdutl's form, for people and scripts that look for it.
+/// Logs a line in etcdutl's format, which operators and scripts search for.
 fn say(what: &str, path: &str, data_dir: &Path) {
     let fields = serde_json::json!({ "path": path, "data-dir": data_dir.to_string_lossy() });
     eprintln!("{}\tinfo\t{what}\t{fields}", telemetry::now());

@@ -1,4 +1,4 @@
-//! Fetching a member's state, as `etcdctl snapshot save` does.
+//! `snapshot save`: downloads a snapshot from a member, like `etcdctl snapshot save`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -19,12 +19,12 @@ use base::{
     },
 };
 
-/// A complete file is longer than a multiple of 512 bytes by this digest.
+/// Length of the trailing digest. A complete snapshot is a multiple of 512 bytes plus this.
 const DIGEST_BYTES: u64 = 32;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The file to create.
+    /// Path of the snapshot file to write.
     #[arg(value_name = "FILE")]
     files: Vec<String>,
 
@@ -48,7 +48,7 @@ pub(super) fn run(arguments: Arguments) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// Returns the version that the member reports.
+/// Saves the snapshot and returns the version that the member reports.
 async fn save(arguments: &Arguments, file: &Path) -> Result<String, Failure> {
     let channel = connect(&arguments.connection).await?;
     let part = file.with_added_extension("part");
@@ -56,7 +56,7 @@ async fn save(arguments: &Arguments, file: &Path) -> Result<String, Failure> {
     let (version, bytes) = match written {
         Ok(written) => written,
         Err(failure) => {
-            // A partial file is of no use; if it cannot be removed, its name says so.
+            // Best effort: a leftover is recognizable by its `.part` suffix.
             let _ = fs::remove_file(&part);
             return Err(failure);
         }
@@ -79,7 +79,8 @@ async fn write(
     channel: Channel,
     part: &Path,
 ) -> Result<(String, u64), Failure> {
-    // One that is there already may be readable by others. If it stays, opening says why.
+    // An existing file may be readable by other users. If it cannot be removed, the open below
+    // reports the error.
     let _ = fs::remove_file(part);
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part);
     let mut file = file.map_err(|error| {

@@ -1,4 +1,4 @@
-//! Results in the formats of etcdutl.
+//! etcdutl's output formats.
 
 use serde::Serialize;
 
@@ -75,7 +75,7 @@ impl Format {
 
     pub(super) fn hash_kv(self, found: &HashKv) -> Result<String, Failure> {
         let HashKv { hash, compact_revision, hash_revision } = *found;
-        // As in etcd, where the floor starts below every revision.
+        // etcd reports -1 if nothing has been compacted.
         let compact_revision = compact_revision.map_or(-1, Revision::get);
         let row = || [hash.to_string(), hash_revision.to_string(), compact_revision.to_string()];
         match self {
@@ -96,12 +96,12 @@ fn json(value: &impl Serialize) -> Result<String, Failure> {
     text.map(|text| text + "\n").map_err(|error| Failure::new(Exit::Error, error))
 }
 
-/// etcd has no message for it either.
+/// etcd does not support protobuf output for these commands either.
 fn no_message() -> Failure {
     Failure::new(Exit::BadFeature, "protobuf not supported as output format")
 }
 
-/// Headings in the middle of their columns, values at the right.
+/// Renders a table with centered headings and right-aligned values.
 fn table<const COLUMNS: usize>(headings: [&str; COLUMNS], values: [String; COLUMNS]) -> String {
     let widths: Vec<usize> =
         headings.iter().zip(&values).map(|(one, other)| one.len().max(other.len())).collect();
@@ -122,7 +122,7 @@ fn table<const COLUMNS: usize>(headings: [&str; COLUMNS], values: [String; COLUM
     .concat()
 }
 
-/// Bytes as etcd's tools show them: in powers of 1000, a decimal below ten.
+/// Formats a size as etcd's tools do: SI units, with one decimal below 10.
 pub(super) fn human(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {

@@ -1,4 +1,4 @@
-//! The command line's words, formats and exit statuses.
+//! Tests of the snapshot commands' messages, output formats and exit statuses.
 
 use super::*;
 use crate::{etcd_format::Status, mvcc::HashKv};
@@ -50,23 +50,23 @@ fn what_is_no_saved_file_is_told_by_its_name() {
         }
     };
     std::fs::write(at("packed"), b"\x1f\x8b\x08\0\0").unwrap();
-    check("packed", "ROOT/packed is packed: unpack it first, with gunzip");
+    check("packed", "ROOT/packed is compressed: run gunzip on it first");
     std::fs::create_dir_all(at("data/member/snap")).unwrap();
     std::fs::write(at("data/member/snap/db"), "").unwrap();
-    let whole = "is a part of a data directory of etcd: give all of it, ROOT/data";
+    let whole = "is inside an etcd data directory: specify its root, ROOT/data";
     check("data/member", &format!("ROOT/data/member {whole}"));
     check("data/member/snap", &format!("ROOT/data/member/snap {whole}"));
     check(
         "data",
-        "there is no log of etcd in ROOT/data/member/wal; if etcd ran with --wal-dir, name the same \
-         directory with --source-wal-dir",
+        "no etcd WAL in ROOT/data/member/wal; if etcd ran with --wal-dir, pass that directory as \
+         --source-wal-dir",
     );
     let file =
-        format!("{} is a data directory of etcd; the file in it is member/snap/db", at("data"));
+        format!("{} is an etcd data directory; its database file is member/snap/db", at("data"));
     fails(&["status", &at("data")], Exit::Error, &file);
     std::fs::create_dir(at("ours")).unwrap();
     std::fs::write(at("ours/orrery.json"), "").unwrap();
-    let save = "is a data directory; `orrery snapshot save` makes a file of a running member";
+    let save = "is a data directory; use `orrery snapshot save` on a running member";
     check("ours", &format!("ROOT/ours {save}"));
 }
 

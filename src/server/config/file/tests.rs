@@ -1,4 +1,4 @@
-//! Files as people have them, and invalid files, refused in etcd's words.
+//! Tests of real-world config files, and of etcd's error messages for invalid ones.
 
 use super::*;
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     node::auto_compaction::Retention,
 };
 
-/// The example that etcd ships, as in older releases: with null values and obsolete keys.
+/// The sample file of older etcd releases, with null values and obsolete keys.
 const SAMPLE: &str = "\
 name: 'default'
 data-dir:
@@ -64,7 +64,7 @@ tls-min-version: 'TLS1.2'
 tls-max-version: 'TLS1.3'
 ";
 
-/// Reads the configuration of a member with this file, as well as flags and a variable.
+/// Loads a config file together with `arguments` and an `ETCD_NAME` environment variable.
 fn read_beside(
     text: impl AsRef<[u8]>,
     arguments: &[&str],
@@ -292,7 +292,7 @@ fn numbers_are_read_in_every_form_and_taken_for_texts() {
         let file = format!("auto-compaction-mode: revision\nauto-compaction-retention: {form}\n");
         assert_eq!(config(&file).auto_compaction, Some(Retention::Revisions(1_000_000)), "{form}");
     }
-    // Taken as it is written, so that all members have the same name.
+    // The spelling is preserved, so that the name matches `initial-cluster`.
     let config = config("name: 007\ninitial-cluster: 007=http://localhost:2380\n");
     assert_eq!(config.name, "007");
 }
@@ -305,7 +305,7 @@ fn a_file_of_another_system_is_read() {
     assert_eq!(name(text.encode_utf16().flat_map(u16::to_le_bytes).collect()), "m1");
 }
 
-/// Ignoring such a key might let anyone in.
+/// Ignoring such a key could silently disable authentication.
 #[test]
 fn a_key_about_tls_that_is_not_known_ends_the_start() {
     let known = "cert-file, key-file, client-cert-file, client-key-file, client-cert-auth, \
@@ -313,15 +313,15 @@ fn a_key_about_tls_that_is_not_known_ends_the_start() {
                  skip-client-san-verification, crl-file";
     refuses(
         "client-transport-security: {ca-file: ca}\n",
-        &format!("client-transport-security: unknown key \"ca-file\"; known are {known}"),
+        &format!("client-transport-security: unknown key \"ca-file\"; valid keys: {known}"),
     );
     refuses(
         "peer-transport-security: {peer-client-cert-auth: true}\n",
         &format!(
-            "peer-transport-security: unknown key \"peer-client-cert-auth\"; known are {known}"
+            "peer-transport-security: unknown key \"peer-client-cert-auth\"; valid keys: {known}"
         ),
     );
-    // Samples of etcd 3.2 have this.
+    // From etcd 3.2's sample file.
     config("client-transport-security: {ca-file: , cert-file: ''}\n");
     let names = config(
         "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://a:1\n\

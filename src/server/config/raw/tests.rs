@@ -1,4 +1,4 @@
-//! Each form of a flag, each refusal, and a check of the table itself.
+//! Tests of flag syntax, parse errors and the consistency of the flag tables.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ fn help_and_version_are_told_from_a_start() {
     assert!(matches!(asked("--version=false", &[]), Ok(Asked::Serve(_))));
 }
 
-/// etcd 3.7.3 has the same messages for these mistakes.
+/// The expected messages are those of etcd 3.7.3.
 #[test]
 fn what_is_no_flag_is_refused_in_etcds_words() {
     refuses("--no-such=3", "flag provided but not defined: -no-such");
@@ -78,7 +78,7 @@ fn what_is_no_flag_is_refused_in_etcds_words() {
     refuses("--name", "flag needs an argument: -name");
 }
 
-/// etcd 3.7.3 has the same messages for these mistakes, one flag of each kind.
+/// One flag of each kind. The expected messages are those of etcd 3.7.3.
 #[test]
 fn a_value_of_the_wrong_kind_is_refused_in_etcds_words() {
     let wrong = |flag: &str, value: &str, why: &str| {
@@ -159,7 +159,7 @@ fn a_removed_flag_means_what_its_successor_means() {
         &[("ETCD_EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED", "true")],
     );
     assert_eq!(raw.settings().watch_progress_notify_interval, Duration::from_secs(5));
-    assert_eq!(raw.settings().corrupt_check_time, Duration::from_secs(120), "its own name wins");
+    assert_eq!(raw.settings().corrupt_check_time, Duration::from_secs(120), "successor wins");
     let features = raw.features();
     assert!(features.initial_corrupt_check && features.compact_hash_check);
     let is_renamed = |warning: &&Warning| matches!(warning, Warning::Renamed { .. });
@@ -167,7 +167,7 @@ fn a_removed_flag_means_what_its_successor_means() {
         raw.warnings.iter().filter(is_renamed).map(Warning::to_string).collect();
     assert_eq!(
         told[0],
-        "--experimental-initial-corrupt-check was removed from etcd; it is taken for \
+        "--experimental-initial-corrupt-check was removed from etcd; treating it as \
          --feature-gates=InitialCorruptCheck=true"
     );
     assert_eq!(told.len(), 4);
@@ -186,7 +186,7 @@ fn a_gate_by_its_own_name_wins_over_the_removed_flag() {
 fn names_are_unique_and_defaults_are_of_their_kind() {
     let mut seen = std::collections::BTreeSet::new();
     for flag in flags::all().chain(REMOVED.iter().map(|removed| &removed.flag)) {
-        assert!(seen.insert(flag.name), "--{} is there twice", flag.name);
+        assert!(seen.insert(flag.name), "duplicate flag --{}", flag.name);
         let known = flag.effect == Effect::Removed || value::check(flag.kind, flag.default).is_ok();
         assert!(known, "--{} has the default {:?}", flag.name, flag.default);
     }

@@ -1,4 +1,4 @@
-//! Where a member stands, and what it is for.
+//! Tests of `--region`, `--zone` and `--role`.
 
 use super::*;
 use crate::membership::Role;
@@ -13,7 +13,7 @@ fn a_member_says_where_it_stands() {
     assert_eq!(config("").labels, labels("", ""));
     assert_eq!(config("--region eastus").labels, labels("eastus", ""));
     assert_eq!(config("--region=eastus --zone=1").labels, labels("eastus", "1"));
-    refuses("--zone=1", "--zone=1 is set without --region: a zone is a part of a region");
+    refuses("--zone=1", "--zone=1 requires --region");
     let words = r#"invalid value "EastUS" for flag -region: expected 1 to 63 of a-z, 0-9 and -"#;
     refuses("--region=EastUS", words);
 }
@@ -25,11 +25,9 @@ fn a_member_says_what_it_is_for() {
     assert_eq!([role("--role=read"), role("--role=witness")], [Role::Read, Role::Witness]);
     let words = r#"invalid value "leader" for flag -role: expected voter, read or witness"#;
     refuses("--role=leader", words);
-    let words = "--force-new-cluster with --role=witness: a witness holds no keys that could be \
-                 saved";
+    let words = "--force-new-cluster with --role=witness: a witness holds no keys to recover";
     refuses("--role=witness --force-new-cluster", words);
-    let words = "--force-new-cluster with --role=read: the only member of a cluster must vote; \
-                 leave --role out";
+    let words = "--force-new-cluster with --role=read: the only member of a cluster must vote; omit --role";
     refuses("--role=read --force-new-cluster", words);
     let founds = |flags: &str| {
         let config = config(flags);
@@ -38,8 +36,8 @@ fn a_member_says_what_it_is_for() {
     };
     assert_eq!(founds("--role=voter"), Ok(()));
     assert_eq!(founds("--role=read --initial-cluster-state=existing"), Ok(()));
-    let words = "--role=read: founding members vote; add this member by `etcdctl member add \
-                 --learner` and start it with --initial-cluster-state=existing";
+    let words = "--role=read: initial members must vote; add this member with `etcdctl member \
+         add --learner` and start it with --initial-cluster-state=existing";
     assert_eq!(founds("--role=read"), Err(words.to_owned()));
     let words =
         "--role=witness: a witness holds no keys, and --initial-cluster has no other member";

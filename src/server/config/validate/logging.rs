@@ -1,4 +1,5 @@
-//! Where log lines go, which ones, and in what format.
+//! Validation of the logging flags: outputs, level, format and rotation. Rules and error messages
+//! match etcd's use of zap and lumberjack.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::config::{Error, raw::RawConfig};
 use base::telemetry::{Format, Level, Options, Output, Rotation};
 
-/// lumberjack's size if none is given.
+/// lumberjack's default `maxsize`.
 const ROTATION_MEGABYTES_DEFAULT: u64 = 100;
 
 const JOURNAL: &str = "systemd/journal";
@@ -42,7 +43,7 @@ pub(crate) fn options(raw: &RawConfig) -> Result<Options, Error> {
     })
 }
 
-/// As with zap, `/dev/null` among the outputs silences all of them.
+/// Maps names to outputs. As in zap, `/dev/null` among them silences all.
 fn outputs(names: &[String], rotation: Option<Rotation>) -> Vec<Output> {
     if names.iter().any(|name| name == "/dev/null") {
         return Vec::new();
@@ -59,7 +60,7 @@ fn outputs(names: &[String], rotation: Option<Rotation>) -> Vec<Output> {
     if names.is_empty() { vec![Output::Stderr] } else { names.iter().map(output).collect() }
 }
 
-/// lumberjack's settings, for the one file among the outputs.
+/// Parses lumberjack's JSON settings, which apply to the single file output.
 fn rotation(raw: &RawConfig, outputs: &[String]) -> Result<Rotation, Error> {
     let is_file = |name: &&String| !matches!(name.as_str(), "default" | "stderr" | "stdout");
     let files = outputs.iter().filter(is_file).count();
@@ -97,13 +98,13 @@ fn rotation(raw: &RawConfig, outputs: &[String]) -> Result<Rotation, Error> {
     })
 }
 
-/// Go ignores the case of field names.
+/// Looks up a field case-insensitively, as Go's `encoding/json` does.
 fn field<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     let found = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
     found.map(|(_, value)| value).filter(|value| !value.is_null())
 }
 
-/// A negative number means no limit.
+/// Reads an integer field. A negative value is treated as 0 (no limit).
 fn whole(fields: &Map<String, Value>, name: &str) -> Result<u64, Error> {
     match field(fields, name) {
         None => Ok(0),

@@ -1,17 +1,16 @@
-//! How connections are secured: which flags apply to which kind of connection, and which fit
-//! together.
+//! Validation of the client and peer TLS flags.
 
 use crate::config::{Error, Warning, raw::RawConfig};
 use base::tls::{self, Suites};
 
-/// Names of the flags for one kind of connection.
+/// Flag names for peer or client connections.
 pub(crate) struct Names {
     pub(crate) listen: &'static str,
     pub(crate) advertise: &'static str,
     auto: &'static str,
     allowed_names: &'static str,
     allowed_hosts: &'static str,
-    /// Only members must match the address that they connect from.
+    /// Only peers have their source address checked against their certificate.
     skip_address_check: Option<&'static str>,
     pub(crate) tls: tls::FlagNames,
 }
@@ -36,13 +35,14 @@ pub(crate) const CLIENTS: Names = Names {
     tls: tls::FlagNames::CLIENTS,
 };
 
-/// Whether flags ask for TLS, completely or half.
+/// Returns whether any flag requests TLS, even incompletely.
 pub(crate) fn is_asked_for(raw: &RawConfig, names: &Names) -> bool {
     let is_given = |flag| !raw.text(flag).is_empty();
     is_given(names.tls.cert) || is_given(names.tls.key) || raw.bool(names.auto)
 }
 
-/// As in etcd, the files do not matter if no connection is encrypted.
+/// Returns the source of the certificates. As in etcd, the file flags are ignored if no connection
+/// uses TLS.
 pub(crate) fn source(
     raw: &RawConfig,
     names: &Names,
@@ -105,7 +105,7 @@ pub(crate) fn source(
 fn years(raw: &RawConfig) -> Result<u32, Error> {
     let flag = "self-signed-cert-validity";
     match u32::try_from(raw.settings().self_signed_cert_validity) {
-        // To etcd, a file without a value is the same as one with 0.
+        // In a config file, etcd treats 0 as unset.
         Ok(0) if raw.file.is_some() => Ok(1),
         Ok(0) => Err(Error::NoValidity),
         Ok(years) if years <= 1_000 => Ok(years),
@@ -133,7 +133,7 @@ fn allowed(raw: &RawConfig, names: &Names) -> Result<tls::Allowed, Error> {
     }
 }
 
-/// The same for all connections.
+/// Returns the TLS versions and cipher suites, which apply to all connections.
 pub(crate) fn protocol(raw: &RawConfig) -> Result<tls::Protocol, Error> {
     let versions = versions(raw)?;
     let names = raw.words("cipher-suites");

@@ -1,4 +1,4 @@
-//! Turns text into the nodes of a document, from the events of libyaml's parser.
+//! Builds a document's nodes from libyaml's parser events.
 
 use std::collections::HashMap;
 
@@ -9,13 +9,13 @@ use super::{
     scalar::{Meaning, Scalar},
 };
 
-/// Depth to which lists and maps may be nested, as in etcd.
+/// Maximum nesting depth, as in etcd.
 const DEPTH_MAX: usize = 10_000;
 
-/// The nodes of the first document, the root first.
+/// Returns the nodes of the first document, root first.
 ///
 /// # Errors
-/// What is wrong with it and in which line, in the words of Go's reader.
+/// Fails on a syntax error, with yaml.v2's message and line number.
 pub(super) fn nodes(text: &str) -> Result<Vec<Node>, String> {
     let text = Prepared::new(text)?;
     let mut parser = Parser::new();
@@ -34,7 +34,8 @@ pub(super) fn nodes(text: &str) -> Result<Vec<Node>, String> {
     Ok(tree.nodes)
 }
 
-/// etcd counts lines from 0, except in errors of the scanner, and does not name line 0.
+/// Formats an error as etcd does: lines count from 0, except in scanner errors, and line 0 is
+/// omitted.
 fn words(error: &Error) -> String {
     let line = |mark: Option<Mark>| mark.map_or(0, |mark| mark.line);
     let line = match line(error.problem_mark()) {
@@ -48,17 +49,18 @@ fn in_line(line: u64, what: &str) -> String {
     if line == 0 { what.to_owned() } else { format!("line {line}: {what}") }
 }
 
-/// A text without the two things that would make the parser end the process: a last line without a
-/// line break, and a tag right before a comma.
+/// Input rewritten to avoid two cases that crash the parser: a last line without a line break, and
+/// a tag directly before a comma.
 struct Prepared {
     text: String,
     /// A line break was added at the end.
     is_ended: bool,
-    /// Tabs were put between some words and commas.
+    /// Tabs were inserted before some commas.
     has_gaps: bool,
 }
 
-/// Means nothing between words, and can be found again within them.
+/// A padded comma. The padding is insignificant between tokens, and can be recognized and removed
+/// inside scalars.
 const GAP: &str = "\t\t\t\t\t\t\t\t,";
 
 const BREAKS: [char; 5] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}'];
@@ -79,7 +81,7 @@ impl Prepared {
         Ok(Prepared { text: prepared, is_ended, has_gaps })
     }
 
-    /// Restores a word as it was.
+    /// Undoes the rewriting in a scalar.
     fn original(&self, mut word: String, style: ScalarStyle, end: Mark) -> String {
         if self.has_gaps {
             word = word.replace(GAP, ",");
@@ -93,7 +95,7 @@ impl Prepared {
     }
 }
 
-/// Puts a gap between anything that may be a tag and a comma.
+/// Pads every comma that may follow a tag.
 fn with_gaps(text: &str) -> String {
     let (mut spaced, mut may_be_tag) = (String::with_capacity(text.len() + 1), false);
     for c in text.chars() {
@@ -112,12 +114,11 @@ fn with_gaps(text: &str) -> String {
     spaced
 }
 
-/// A document that grows with each event.
+/// Builds a document from parser events.
 #[derive(Default)]
 struct Tree {
     nodes: Vec<Node>,
-    /// Lists and maps that have not ended, the innermost last; for a map also the key that waits
-    /// for its value.
+    /// Stack of open lists and maps, each map with the key that is awaiting its value.
     open: Vec<(usize, Option<usize>)>,
     anchors: HashMap<String, usize>,
 }

@@ -1,4 +1,5 @@
-//! What a word of a file means: `yes` is a boolean, `0x10` a number, `1.2.3` a text.
+//! Scalar type resolution by yaml.v2's rules: `yes` is a boolean, `0x10` a number, and `1.2.3` a
+//! string.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
@@ -15,19 +16,19 @@ pub(super) struct Scalar {
 pub(super) enum Meaning {
     Null,
     Bool(bool),
-    /// As in JSON.
+    /// The number in its JSON form.
     Number(String),
     Text,
-    /// `<<`, which is a text unless it is a key.
+    /// `<<`, which is a string unless it is used as a key.
     Merge,
 }
 
-/// The tags that decide what a word means; any other leaves it a text.
+/// Prefix of the standard tags. A scalar with any other tag is a string.
 const TAGS: &str = "tag:yaml.org,2002:";
 
 impl Scalar {
     /// # Errors
-    /// The tag does not fit the text; in the words of Go's reader.
+    /// Fails, with yaml.v2's message, if the value does not match its tag.
     pub(super) fn read(text: String, tag: Option<&str>, is_plain: bool) -> Result<Scalar, String> {
         let wanted = match tag {
             None if is_plain => return Ok(Scalar { meaning: plain(&text).1, text }),
@@ -55,7 +56,7 @@ impl Scalar {
     }
 }
 
-/// What a word without quotes means, with the name of its tag.
+/// Resolves an unquoted scalar to its tag name and type.
 fn plain(text: &str) -> (&'static str, Meaning) {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => ("null", Meaning::Null),
@@ -78,7 +79,8 @@ fn plain(text: &str) -> (&'static str, Meaning) {
     }
 }
 
-/// Decimal, `0x10`, `0b10`, `0o17` or `017`, with `_` anywhere but at the start; or a fraction.
+/// Parses an integer (decimal, `0x10`, `0b10`, `0o17` or `017`) or a float. `_` is allowed anywhere
+/// but at the start.
 fn number(text: &str) -> Option<(&'static str, String)> {
     if !text.starts_with(|first: char| first.is_ascii_digit() || "+-.".contains(first)) {
         return None;
@@ -93,13 +95,13 @@ fn number(text: &str) -> Option<(&'static str, String)> {
 }
 
 fn fraction(text: &str) -> Option<String> {
-    // Rust also accepts some words.
+    // Reject `inf` and `nan`, which Rust would parse.
     if text.contains(|c: char| c.is_alphabetic() && !"eE".contains(c)) {
         return None;
     }
     let number: f64 = text.parse().ok()?;
     let size = number.abs();
-    // Go writes large and small numbers this way.
+    // Go uses exponent notation outside this range.
     let json = match size == 0.0 || (1e-6..1e21).contains(&size) {
         true => number.to_string(),
         false if size < 1.0 => format!("{number:e}"),

@@ -1,12 +1,12 @@
-//! What is read, compared with what etcd makes of the same text.
+//! Tests that compare the YAML reader with etcd's.
 
 use super::*;
 
-/// Forms, each as a JSON text, and what etcd's reader makes of them: JSON or an error. A test in
-/// `tests/interop` compares it with that reader.
+/// Inputs as JSON strings, each with etcd's result: JSON or an error. A test in `tests/interop`
+/// checks this file against etcd's reader.
 const RECORDED: &str = include_str!("../../../../tests/golden/yaml.txt");
 
-/// Where we differ on purpose.
+/// Intentional differences from etcd.
 const OURS: &[(&str, &str)] = &[
     ("%YAML 1.2\n---\na: 1", r#"{"a":1}"#),
     ("a: [http://x/?b=1]", r#"{"a":["http://x/?b=1"]}"#),
@@ -48,7 +48,7 @@ fn every_form_means_what_it_means_to_etcd() {
         let made = made(form.as_bytes());
         match OURS.iter().find(|(other, _)| *other == form) {
             Some((_, ours)) => assert_eq!(made, *ours, "{form}"),
-            // etcd also prints the key, as Go does.
+            // etcd appends Go's rendering of the key.
             None if made.starts_with("yaml: invalid map key") => {
                 assert!(recorded.starts_with(&made), "{form}: {made}");
             }
@@ -69,7 +69,7 @@ fn a_file_may_be_in_utf_16_and_have_a_byte_order_mark() {
     check(&both(u16::to_le_bytes), r#"{"a":["é","😀"]}"#);
     check(&both(u16::to_be_bytes), r#"{"a":["é","😀"]}"#);
     check("\u{feff}a: é".as_bytes(), r#"{"a":"é"}"#);
-    // In etcd's words.
+    // The messages are etcd's.
     check(b"\xff\xfea\0:", "yaml: incomplete UTF-16 character");
     check(b"\xff\xfe\x00\xde", "yaml: unexpected low surrogate area");
     check(b"\xff\xfe\x3d\xd8a\0", "yaml: expected low surrogate area");
@@ -88,7 +88,7 @@ fn what_is_too_deep_is_refused_in_etcds_words() {
     let words = "yaml: exceeded max depth of 10000";
     check("- ", 20_000, words);
     check("[", 20_000, words);
-    // The greatest depth allowed does not exhaust the stack.
+    // The maximum depth does not overflow the stack.
     let deep = read(format!("{}a", "- ".repeat(9_999)).as_bytes()).unwrap();
     assert!(matches!(deep.value(), Value::List(_)));
     let merges = format!("a: {}{{b: 1}}{}", "{<<: ".repeat(300), "}".repeat(300));
@@ -109,7 +109,7 @@ fn aliases_that_multiply_are_refused_in_etcds_words() {
     assert!(made(few.as_bytes()).ends_with(r#""c99":{"b":1}}"#));
 }
 
-/// Each of these would make the parser alone end the process.
+/// Each of these inputs would crash the unguarded parser.
 #[test]
 fn what_the_parser_cannot_take_is_kept_from_it() {
     #[track_caller]

@@ -1,5 +1,5 @@
-//! Checks a well-formed document for other errors. It looks at everything, with each alias replaced
-//! by what it stands for, since etcd refuses a file for any part of it.
+//! Validates a parsed document. Visits every node with aliases expanded, because etcd rejects a
+//! file for an error in any part of it.
 
 use std::collections::HashSet;
 
@@ -11,8 +11,8 @@ enum Step {
 }
 
 /// # Errors
-/// In the words of Go's reader: an alias that contains itself, aliases that multiply, a merge of
-/// something that is not a map, or something that JSON cannot express.
+/// Fails, with yaml.v2's message, on a recursive alias, excessive aliasing, a merge of a non-map,
+/// or a value that JSON cannot express.
 pub(super) fn check(document: &Document) -> Result<(), Error> {
     let wrong = |why: String| Err(Error::NotYaml(why));
     let (mut count, mut aliases) = (Count { all: 1, by_alias: 0 }, HashSet::new());
@@ -64,7 +64,7 @@ fn check_number(value: Value<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The rest of etcd's message is how Go prints the key.
+/// Rejects keys that JSON cannot express. etcd's message also includes Go's rendering of the key.
 fn check_key(key: Value<'_>) -> Result<(), Error> {
     match key {
         Value::Map(_) => {
@@ -76,16 +76,16 @@ fn check_key(key: Value<'_>) -> Result<(), Error> {
     }
 }
 
-/// Places that have been checked.
+/// Counts of the visited nodes.
 struct Count {
     all: u64,
-    /// Those reached through an alias.
+    /// Nodes reached through an alias.
     by_alias: u64,
 }
 
 impl Count {
-    /// The rule of Go's reader: in a small document nearly all places may come from aliases, in a
-    /// large one a tenth.
+    /// Counts a node and applies yaml.v2's limit: aliases may produce 99% of the nodes of a small
+    /// document, falling to 10% of a large one.
     fn allows_one_more(&mut self, by_alias: bool) -> bool {
         const SMALL: u64 = 400_000;
         const LARGE: u64 = 4_000_000;

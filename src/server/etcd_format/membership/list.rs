@@ -1,4 +1,4 @@
-//! etcd's list of members, and what entries of its log do to it.
+//! Applies WAL entries to etcd's member list, with exactly etcd's validation rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use base::proto::{
     etcdserverpb::Member,
 };
 
-/// The type of entries that hold a `ConfChange`.
+/// Raft's `EntryConfChange` entry type.
 const CHANGE: i32 = 1;
 
 #[derive(Debug, Default)]
@@ -26,12 +26,13 @@ pub(super) struct List {
     updated_learners: BTreeSet<u64>,
 }
 
-/// What differs between etcd's releases.
+/// Learner rules, which differ between etcd releases.
 pub(super) enum Rules {
-    /// Up to 3.5 there is one learner at most. Some patch releases list a learner as a voter once
-    /// its peer URLs are updated, although Raft does not count it, and then accept another one.
+    /// Up to 3.5, at most one learner is allowed. Some patch releases list a learner as a voter
+    /// after its peer URLs are updated, although Raft does not count it, and then accept another
+    /// learner.
     Old {
-        /// The ids in the bbolt file, which tell whether that has happened.
+        /// Member IDs in the bbolt file, which show whether another learner was accepted.
         known: BTreeSet<u64>,
     },
     New {
@@ -39,10 +40,10 @@ pub(super) enum Rules {
     },
 }
 
-/// A change of members as it was proposed.
+/// A proposed membership change.
 pub(super) struct Change {
     pub(super) kind: Type,
-    /// Only the id, for a removal or a promotion.
+    /// Only the ID is set for a removal or promotion.
     pub(super) member: Member,
     is_promotion: bool,
 }
@@ -69,19 +70,19 @@ impl From<MemberJson> for Member {
     }
 }
 
-/// A member from etcd's JSON; fields that are missing are empty.
+/// Parses a member from etcd's JSON. Missing fields are left empty.
 pub(super) fn member(json: &[u8]) -> serde_json::Result<Member> {
     serde_json::from_slice::<MemberJson>(json).map(Member::from)
 }
 
-/// An id as etcd writes it in keys.
+/// Parses a member ID from a key.
 pub(super) fn id(hex: &str) -> Option<u64> {
     u64::from_str_radix(hex, 16).ok()
 }
 
 impl Change {
     /// # Errors
-    /// The entry holds no change that etcd proposes.
+    /// Fails if the entry is not a configuration change that etcd would propose.
     pub(super) fn of(entry: &Entry) -> Result<Change, Error> {
         let read = || {
             let change = ConfChange::decode(entry.data.clone()).ok()?;
@@ -97,13 +98,13 @@ impl Change {
                 is_promotion,
             })
         };
-        let what = "it is no change of members that etcd makes";
+        let what = "unsupported configuration change";
         read().ok_or_else(|| Error::Entry { index: entry.index, what: what.to_owned() })
     }
 }
 
 impl List {
-    /// Applies an entry as etcd does: a change that fails its checks changes nothing.
+    /// Applies an entry as etcd does: a change that fails validation has no effect.
     pub(super) fn apply(&mut self, entry: &Entry, rules: &Rules) -> Result<(), Error> {
         if entry.r#type == NORMAL {
             self.publish(entry);
@@ -146,7 +147,7 @@ impl List {
         }
     }
 
-    /// Notes the name that a member publishes when it starts, if that is what the entry does.
+    /// Records the member's name if the entry publishes member attributes.
     fn publish(&mut self, entry: &Entry) {
         let v2 = match InternalRaftRequest::decode(entry.data.clone()) {
             Ok(InternalRaftRequest { cluster_member_attr_set: Some(set), .. }) => {
@@ -154,7 +155,7 @@ impl List {
                 return self.name(set.member_id, set.attributes.unwrap_or_default().name);
             }
             Ok(InternalRaftRequest { v2: Some(v2), .. }) => v2,
-            // Requests of version 3 have a header.
+            // Only v3 requests have a header.
             Ok(InternalRaftRequest { header: Some(_), .. }) => return,
             Ok(_) | Err(_) => entry.data.clone(),
         };
@@ -173,11 +174,12 @@ impl List {
         }
     }
 
-    /// Compares the list with Raft, whose quorums have acknowledged the writes. `voters` are those
-    /// of Raft's snapshot, and `possible` all that it may have counted since.
+    /// Checks the list against Raft's configuration, whose quorums acknowledged the writes.
+    /// `voters` are those of the Raft snapshot, and `possible` includes all that may have become
+    /// voters since.
     ///
     /// # Errors
-    /// etcd lists, or may list, a voter that Raft does not count.
+    /// Fails if etcd lists, or may list, a voter that Raft does not count.
     pub(super) fn reconcile(
         &mut self,
         voters: &[u64],

@@ -1,4 +1,4 @@
-//! Changes of members are accepted and refused as etcd does it.
+//! Tests that membership changes are accepted and rejected as in etcd.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ fn old(known: &[u64]) -> Rules {
     Rules::Old { known: known.iter().copied().collect() }
 }
 
-/// From words such as `add 2 b`: what is done, to which id, and with which peer URL.
+/// Builds an entry from a spec such as `add 2 b`: operation, member ID and peer URLs.
 fn change(words: &str) -> Entry {
     let words: Vec<&str> = words.split(' ').collect();
     let (member_id, urls) = (words[1].parse().unwrap(), format!(r#""peerURLs":{:?}"#, &words[2..]));
@@ -34,7 +34,7 @@ fn change(words: &str) -> Entry {
     Entry { r#type: 1, data: change.encode_to_vec().into(), ..Entry::default() }
 }
 
-/// Member 1 at `a`, and then these changes.
+/// Returns the list after adding member 1 at `a` and applying `changes`.
 fn after(rules: &Rules, changes: &str) -> List {
     let mut list = List::default();
     for words in ["add 1 a"].into_iter().chain(changes.split(", ")) {
@@ -43,7 +43,7 @@ fn after(rules: &Rules, changes: &str) -> List {
     list
 }
 
-/// Id, name and URLs of each member; a learner has a question mark.
+/// Formats each member's ID, name and URLs, with `?` after a learner.
 fn shown(list: &List) -> String {
     let members = list.members.values().map(|it| {
         let mark = if it.is_learner { "?" } else { "" };

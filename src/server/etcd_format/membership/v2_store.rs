@@ -1,11 +1,11 @@
-//! The members in etcd's v2 store, which is a tree in JSON.
+//! Reads the members from etcd's v2 store, a tree serialized as JSON.
 //!
-//! | path | holds |
+//! | path | contents |
 //! | --- | --- |
-//! | `/0/members/<id>/raftAttributes` | peer URLs, and whether it is a learner |
+//! | `/0/members/<id>/raftAttributes` | peer URLs and learner flag |
 //! | `/0/members/<id>/attributes` | name and client URLs |
-//! | `/0/removed_members/<id>` | nothing |
-//! | `/1` | the keys of clients |
+//! | `/0/removed_members/<id>` | empty |
+//! | `/1` | client keys |
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ struct Store {
 struct Node {
     #[serde(default)]
     value: String,
-    /// Null unless it is a directory.
+    /// Null unless the node is a directory.
     children: Option<BTreeMap<String, Node>>,
 }
 
@@ -34,21 +34,21 @@ impl Node {
         self.children.as_ref()?.get(name)
     }
 
-    /// What is in the directory at this path.
+    /// Returns the children of the directory at `path`.
     fn list(&self, path: &[&str]) -> impl Iterator<Item = (&String, &Node)> {
         let directory = path.iter().try_fold(self, |node, name| node.child(name));
         directory.and_then(|node| node.children.as_ref()).into_iter().flatten()
     }
 }
 
-/// No bytes are an empty store. The error says what is wrong.
+/// Parses the store. Empty input is an empty store.
 pub(super) fn read(json: &[u8]) -> Result<List, String> {
     let mut list = List::default();
     if json.is_empty() {
         return Ok(list);
     }
     let Store { root } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let id = |hex: &str| list::id(hex).ok_or_else(|| format!("{hex:?} is no member id"));
+    let id = |hex: &str| list::id(hex).ok_or_else(|| format!("invalid member ID {hex:?}"));
     for (hex, node) in root.list(&["0", "members"]) {
         let part = |name| list::member(node.child(name)?.value.as_bytes()).ok();
         let raft = part("raftAttributes").ok_or_else(|| format!("member {hex} has no URLs"))?;
@@ -62,12 +62,12 @@ pub(super) fn read(json: &[u8]) -> Result<List, String> {
     Ok(list)
 }
 
-/// The member whose name is at this path.
+/// Returns the member ID if `path` is a member's `attributes` node.
 pub(super) fn attributes_of(path: &str) -> Option<u64> {
     list::id(path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?)
 }
 
-/// Whether a path is that of a client's key.
+/// Returns whether `path` is a client key.
 pub(super) fn is_of_clients(path: &str) -> bool {
     path.starts_with("/1/")
 }

@@ -1,4 +1,4 @@
-//! What a source's snapshot still shows of the history that a standby has.
+//! Checks whether a source cluster's snapshot continues the standby's history.
 
 use std::collections::BTreeSet;
 
@@ -11,27 +11,28 @@ use crate::{
 };
 use base::{proto::mvccpb::KeyValue, types::Revision};
 
-/// From the weakest evidence for one history to the strongest.
+/// Evidence that both have the same history, from weakest to strongest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Overlap {
-    /// The versions of this key can't have followed from the standby's.
+    /// This key's versions cannot descend from the standby's.
     Conflict(Bytes),
-    /// It was restored with `--bump-revision` after the standby's last revision.
+    /// The source was restored with `--bump-revision` after the standby's last revision.
     Bumped,
-    /// None of the standby's keys is left.
+    /// None of the standby's keys remains in the snapshot.
     Nothing,
-    /// Nothing conflicts, and some keys are shared, or the standby has none.
+    /// There is no conflict, and either some keys are shared or the standby has none.
     Consistent,
-    /// It also has a write of the standby's last revision.
+    /// The snapshot also contains a write of the standby's last revision.
     Complete,
 }
 
 impl Received {
-    /// Revisions up to `shared_after` may differ between the two, and are not compared.
+    /// Compares the snapshot with `local`. Revisions up to `shared_after` may legitimately differ
+    /// and are skipped.
     pub fn overlap(&self, ours: &View, shared_after: i64) -> Result<Overlap, Error> {
         let has_keys = Live::over_all(ours.snapshot(), ours.revision())?.step()?.is_some();
         let mut overlap = if has_keys { Overlap::Nothing } else { Overlap::Consistent };
-        // Keys whose last version so far is older than ours.
+        // Keys whose latest version so far is older than the local one.
         let mut outdated = BTreeSet::new();
         self.each_row(|stored| {
             let kv: KeyValue = decode(names::KEY, stored.message)?;
@@ -60,7 +61,8 @@ impl Received {
     }
 }
 
-/// What one version shows; `None` if the standby no longer has it, so a later one must follow.
+/// Returns the evidence of one version, or `None` if it is not the standby's current version, in
+/// which case a later one must follow.
 fn compare(ours: &View, theirs: &KeyValue) -> Result<Option<Overlap>, mvcc::Error> {
     let head: Revision = ours.revision();
     if theirs.create_revision > head.get() {

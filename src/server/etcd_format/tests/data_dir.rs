@@ -1,4 +1,4 @@
-//! Directories that etcd left behind: its file, and the log that continues it.
+//! Tests of importing etcd data directories.
 
 use std::{
     fs::{self, File},
@@ -24,7 +24,7 @@ use base::proto::{
     },
 };
 
-/// A data directory as etcd leaves it: a file with the first entries, a log with more.
+/// Builds an etcd data directory: a bbolt file, and a WAL with later entries.
 struct Left {
     folder: TempDir,
     checksum: u32,
@@ -74,13 +74,13 @@ impl Left {
         find(path).unwrap()
     }
 
-    /// Restores it with the log in one file.
+    /// Writes the WAL as a single file and restores the directory.
     fn restored(&self) -> Result<Storage, Error> {
         restored(Source::DataDir(&self.write("0000000000000000-0000000000000000.wal")), None)
     }
 }
 
-/// The existing keys.
+/// Returns the live keys, separated by spaces.
 fn keys(storage: &Storage) -> String {
     let view = View::new(storage.snapshot()).unwrap();
     let request = base::proto::etcdserverpb::RangeRequest {
@@ -92,7 +92,7 @@ fn keys(storage: &Storage) -> String {
     found.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect::<Vec<_>>().join(" ")
 }
 
-/// The file holds entries 0 to 9 and keys b, c and d.
+/// Returns a directory whose bbolt file has entries 0 to 9 applied and holds keys b, c and d.
 fn left() -> Left {
     let mut left = Left::new(&saved(&store(history())));
     left.put(8, "before");
@@ -133,7 +133,7 @@ fn requests_of_version_2_and_about_members_are_passed_over() {
     assert_eq!(keys(&left.restored().unwrap()), "b c d new");
 }
 
-/// A request that a user made at the auth revision at which authentication was enabled.
+/// Attributes a request to a user, at the auth revision at which authentication was enabled.
 fn by(username: &str, request: etcddisk::InternalRaftRequest) -> etcddisk::InternalRaftRequest {
     let header = etcddisk::RequestHeader { id: 1, username: username.into(), auth_revision: 5 };
     etcddisk::InternalRaftRequest { header: Some(header), ..request }
@@ -166,7 +166,7 @@ fn changes_of_users_are_carried_out_and_judged_as_by_etcd() {
         },
         by("other", etcddisk::InternalRaftRequest { put: Some(put), ..Default::default() }),
         by("other", add("denied")),
-        // Checked before it was in the log.
+        // etcd authorizes compactions before proposing them.
         by("", etcddisk::InternalRaftRequest { compaction: Some(compact), ..Default::default() }),
         by("root", add("late")),
     ];
@@ -222,11 +222,11 @@ fn a_log_goes_on_from_file_to_file() {
         found.wal.join("0000000000000002-000000000000000b.wal"),
     )
     .unwrap();
-    assert!(restored(source, None).unwrap_err().to_string().contains("lacks what comes before"));
+    assert!(restored(source, None).unwrap_err().to_string().contains("is missing a file before"));
     assert_ne!(checksum, 0);
 }
 
-/// The end of a log may be torn; damage before it is an error.
+/// A torn tail is tolerated; corruption before it is an error.
 #[test]
 fn a_torn_end_is_cut_off_and_damage_is_refused() {
     let mut left = left();
@@ -244,14 +244,14 @@ fn a_torn_end_is_cut_off_and_damage_is_refused() {
     for at in (0..whole).step_by(7) {
         left.log = complete.clone();
         left.log[at] ^= 0x55;
-        // The damage is noticed, or is in the padding of a record.
+        // Must not panic. The corruption is either detected or lies in padding.
         let _ = left.restored();
     }
     left.log = complete.clone();
     let at = complete.windows(3).position(|part| part == b"new").unwrap();
     left.log[at] ^= 1;
     let error = left.restored().unwrap_err().to_string();
-    assert!(error.ends_with("the checksum is wrong"), "{error}");
+    assert!(error.ends_with("checksum mismatch"), "{error}");
 }
 
 #[test]

@@ -1,23 +1,23 @@
-//! Whether all is well, and if not, why: what the top of the page says.
+//! Health findings shown at the top of the overview page.
 
 use super::{overview::Found, tenants};
 
-/// Entries that a member may lack before it counts as behind.
+/// Replication lag, in entries, above which a member is reported as lagging.
 pub(super) const LAG_MAX: u64 = 5000;
 
-/// The part of the quota, in hundredths, from which the store counts as nearly full.
+/// Quota usage, in percent, at which the store is reported as nearly full.
 const FULL_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Grade {
-    /// Clients are refused.
+    /// Client requests are being rejected.
     Bad,
     Warn,
     Good,
 }
 
 impl Grade {
-    /// Its class in the style, and its heading.
+    /// Returns the CSS class and the heading.
     pub(super) fn words(self) -> (&'static str, &'static str) {
         match self {
             Grade::Bad => ("bad", "✕ Not serving"),
@@ -27,7 +27,7 @@ impl Grade {
     }
 }
 
-/// The worst first.
+/// Returns all findings, most severe first.
 pub(super) fn findings(
     Found { status, regions, care, throughput, .. }: &Found,
 ) -> Vec<(Grade, String)> {
@@ -35,7 +35,7 @@ pub(super) fn findings(
     if !regions.leader_answered {
         found.push((
             Grade::Bad,
-            "This member reaches no leader: it cannot write, nor be sure of what it reads."
+            "This member cannot reach a leader: writes fail and reads may be stale."
                 .to_owned(),
         ));
     }
@@ -43,7 +43,7 @@ pub(super) fn findings(
         found.push((
             Grade::Bad,
             format!(
-                "Member {} has the alarm {}: writes are refused.",
+                "Member {} has an active {} alarm: writes are rejected.",
                 alarm.member,
                 alarm.kind.name()
             ),
@@ -54,30 +54,30 @@ pub(super) fn findings(
         let name = member.shown_name();
         match member.standing(regions.leader) {
             _ if !member.connected => warn(format!("{name} is not connected to the leader.")),
-            "learner" => warn(format!("{name} is joining, and does not vote yet.")),
+            "learner" => warn(format!("{name} is a learner and does not vote yet.")),
             _ if member.lag > LAG_MAX => warn(format!("{name} is {} entries behind.", member.lag)),
             _ => {}
         }
     }
     for member in &care.members {
         if !member.damage.is_empty() {
-            warn(format!("{} is damaged: {}.", member.name, member.damage));
+            warn(format!("{} has corrupt data: {}.", member.name, member.damage));
         }
         member
             .backup
             .iter()
             .flat_map(|it| it.troubles())
-            .for_each(|why| warn(format!("The backup: {why}.")));
+            .for_each(|why| warn(format!("Backup: {why}.")));
     }
     let is_meant = care.members.iter().any(|it| !it.backup_to.is_empty());
     if is_meant && regions.leader_answered && care.members.iter().all(|it| it.backup.is_none()) {
-        warn("The leader makes no backup, although other members would.".to_owned());
+        warn("Backup is configured on other members but not running on the leader.".to_owned());
     }
     let percent = u64::try_from(status.quota_bytes)
         .ok()
         .and_then(|quota| (status.sizes.on_disk * 100).checked_div(quota));
     if let Some(percent @ FULL_PERCENT..) = percent {
-        warn(format!("The store has {percent} % of its quota."));
+        warn(format!("The store uses {percent} % of its quota."));
     }
     tenants::warnings(throughput).for_each(warn);
     found

@@ -1,4 +1,4 @@
-//! The page with the versions of a key, the newest first.
+//! The key history page, newest version first.
 
 use super::html::{self, escaped, key_link};
 use base::{
@@ -6,10 +6,10 @@ use base::{
     proto::care::{HistoryResponse, KeyVersion},
 };
 
-/// Changed fields that are shown of one version.
+/// Maximum number of changed fields shown per version.
 const LINES_MAX: usize = 200;
 
-/// Only the form while no key has been asked for.
+/// Renders the page. Without a history it shows only the search form.
 pub(super) fn page(key: &[u8], found: Option<&HistoryResponse>) -> String {
     let mut body = format!(
         r#"<header><a href="/ui">Orrery</a></header><section><h1>The history of a key</h1>

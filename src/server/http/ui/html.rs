@@ -1,6 +1,6 @@
-//! The frame of the pages, and texts made safe for them.
+//! HTML layout and escaping helpers.
 
-/// `refresh` is in seconds.
+/// Wraps `body` in the page layout. `refresh` is the auto-reload interval in seconds.
 pub(super) fn page(title: &str, refresh: Option<u32>, body: &str) -> String {
     let refresh = refresh.map(|secs| format!(r#"<meta http-equiv="refresh" content="{secs}">"#));
     format!(
@@ -16,13 +16,14 @@ pub(super) fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// To the history of a key before a revision; 0 for all of it.
+/// Links to the history of `key` before revision `before`, or to all of it if `before` is 0.
 pub(super) fn key_link(key: &[u8], before: i64, text: &str) -> String {
     let key: String = key.iter().map(|byte| format!("%{byte:02X}")).collect();
     format!(r#"<a href="/ui/history?key={key}&amp;before={before}">{}</a>"#, escaped(text))
 }
 
-/// A card with rows of HTML, under headings unless these are empty; `none` is said without rows.
+/// Renders a card with a table of HTML cells. The header row is omitted if all headings are empty.
+/// `placeholder` is shown if there are no rows.
 pub(super) fn card<const COLUMNS: usize>(
     (title, none): (&str, &str),
     headings: [&str; COLUMNS],

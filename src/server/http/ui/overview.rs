@@ -1,4 +1,4 @@
-//! The page itself: the verdict, and a card for each thing that it rests on.
+//! The overview page: overall health, followed by one card per subsystem.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use base::{
     types::Identity,
 };
 
-/// Seconds after which a browser loads it again.
+/// Auto-reload interval.
 const REFRESH: u32 = 5;
 
 const KINDS_SHOWN: usize = 12;
@@ -50,7 +50,7 @@ pub(super) fn page(found: &Found) -> String {
         .as_str()
     {
         "" => format!(
-            "<p>{} leads, every member is in step, and there is no alarm.</p>",
+            "<p>{} is the leader, all members are in sync, and there are no alarms.</p>",
             name(found.regions.leader).unwrap_or_default()
         ),
         items => format!("<ul>{items}</ul>"),
@@ -80,7 +80,7 @@ fn members(Found { regions, .. }: &Found) -> String {
     let row = |it: &RegionMember| {
         let (class, state) = match (regions.leader_answered, it.connected, it.lag) {
             (false, ..) => ("", "unknown".to_owned()),
-            (_, false, _) => ("bad", "away".to_owned()),
+            (_, false, _) => ("bad", "offline".to_owned()),
             (_, _, 0) => ("good", "0".to_owned()),
             (_, _, lag) => {
                 (if lag > LAG_MAX { "warn" } else { "good" }, HumanCount(lag).to_string())
@@ -100,7 +100,7 @@ fn members(Found { regions, .. }: &Found) -> String {
         ]
     };
     card(
-        ("Members", "None are known yet."),
+        ("Members", "No members known yet."),
         ["name, region", "role", "entries behind"],
         members.into_iter().map(row),
     )
@@ -124,9 +124,9 @@ fn backup(Found { care, .. }: &Found) -> String {
     });
     let none = match care.members.iter().find(|it| !it.backup_to.is_empty()) {
         Some(it) => {
-            format!("The target is {}. No leader reports its state.", escaped(&it.backup_to))
+            format!("The backup store is {}. No leader is reporting its status.", escaped(&it.backup_to))
         }
-        None => "None is made. <code>--backup-to</code> makes one.".to_owned(),
+        None => "None is made. Enable continuous backup with <code>--backup-to</code>.".to_owned(),
     };
     card(("Backup", &none), ["", ""], rows.map(|(what, value)| [what.to_owned(), value]))
 }
@@ -142,7 +142,7 @@ fn store(Found { status, care, .. }: &Found) -> String {
     let counted = |count: fn(&crate::node::admin::Survey) -> u64| {
         care.survey
             .as_ref()
-            .map_or("being counted".to_owned(), |it| HumanCount(count(it)).to_string())
+            .map_or("counting".to_owned(), |it| HumanCount(count(it)).to_string())
     };
     let alarms: Vec<String> = status.alarms.iter().map(|alarm| alarm.kind.name()).collect();
     let rows = [
@@ -157,7 +157,7 @@ fn store(Found { status, care, .. }: &Found) -> String {
 
 fn kinds(Found { care, .. }: &Found) -> String {
     let Some(survey) = &care.survey else {
-        return card(("Size by kind", "It is being counted."), [], []);
+        return card(("Size by kind", "Counting keys."), [], []);
     };
     let rows = survey.kinds.iter().take(KINDS_SHOWN).map(|kind| {
         let name = if kind.prefix.is_empty() {
@@ -184,7 +184,7 @@ fn hot_keys(Found { care, .. }: &Found) -> String {
         .iter()
         .map(|(key, count)| [key_link(key, 0, &kubernetes::key(key)), count.to_string()]);
     card(
-        ("Hot keys", "No key was written twice lately."),
+        ("Hot keys", "No key was written more than once recently."),
         [&format!("in the last {revisions} revisions"), "writes"],
         rows,
     )
@@ -200,7 +200,7 @@ fn slow() -> String {
         );
         [what, format!("{}&nbsp;ms", call.took.as_millis())]
     });
-    card(("Slow requests at this member", "None since it has started."), ["", ""], rows)
+    card(("Slow requests on this member", "None since startup."), ["", ""], rows)
 }
 
 fn ago(unix_ms: i64) -> String {

@@ -1,17 +1,17 @@
-//! What the page shows of tenants and storage limits.
+//! Overview cards for tenants and prefix quotas.
 
 use indicatif::{HumanBytes, HumanCount};
 
 use super::html::{card, escaped};
 use base::proto::throughput::{Limit, TenantUsage, ThroughputResponse};
 
-/// Rows of each card, the busiest or fullest first.
+/// Maximum rows per card; the busiest or fullest come first.
 const ROWS_MAX: usize = 12;
 
-/// The per cent of a limit from which the page warns.
+/// Prefix quota usage, in percent, at which the page warns.
 const FULL_PERCENT: u64 = 90;
 
-/// Nothing while there are no budgets.
+/// Renders the cards, or nothing if no rate limits are configured.
 pub(super) fn cards(shown: &ThroughputResponse) -> String {
     if shown.tenants.is_empty() {
         return String::new();
@@ -27,10 +27,10 @@ pub(super) fn cards(shown: &ThroughputResponse) -> String {
         [format!("{}<small>{stored}</small>", escaped(&it.prefix)), format!("{percent}&nbsp;%")]
     });
     card(("Tenants", ""), ["name", "RU/s", "throttled in an hour"], tenants)
-        + &card(("Storage limits", "There are none."), ["prefix", "used"], limits)
+        + &card(("Storage limits", "None configured."), ["prefix", "used"], limits)
 }
 
-/// A sentence for each prefix that is at or near its limit.
+/// Returns a warning for each prefix at or near its quota.
 pub(super) fn warnings(shown: &ThroughputResponse) -> impl Iterator<Item = String> {
     let full = fullest(shown).filter(|(percent, _)| *percent >= FULL_PERCENT);
     full.map(|(percent, it)| {
@@ -38,7 +38,8 @@ pub(super) fn warnings(shown: &ThroughputResponse) -> impl Iterator<Item = Strin
     })
 }
 
-/// What is stored under limited prefixes, with the per cent of the nearer bound.
+/// Returns the usage of the fullest prefixes, each with the percentage used of its key or byte
+/// quota, whichever is higher.
 fn fullest(shown: &ThroughputResponse) -> impl Iterator<Item = (u64, &Limit)> {
     let percent = |used: u64, limit| (used * 100).checked_div(limit).unwrap_or(0);
     let each = shown.in_force.iter().flat_map(|it| it.limits()).zip(&shown.stored);

@@ -1,4 +1,4 @@
-//! What each word means for members and the network.
+//! Tests of fault resolution.
 
 use super::*;
 use crate::{
@@ -9,8 +9,8 @@ use crate::{
     wan::matrix::Matrix,
 };
 
-/// Two members in eastus, in zones of their own, and one in each of two other regions; the leader
-/// is westeurope's.
+/// Returns a cluster with two members in separate zones of eastus, and one in each of two other
+/// regions. The tests put the leader in westeurope.
 fn plan() -> Plan {
     let regions = ["eastus", "westeurope", "japaneast"].map(str::to_owned);
     let seat = |name: &str, region: &str, zone: &str| Seat {
@@ -81,11 +81,11 @@ fn names_that_are_not_there_are_refused_with_those_that_are() {
     for (target, words) in [
         (
             Target::Kill(name()),
-            "no member \"atlantis\": there are eastus-0, eastus-1, westeurope-0, japaneast-0",
+            "no member \"atlantis\": expected one of eastus-0, eastus-1, westeurope-0, japaneast-0",
         ),
         (
             Target::Isolate(name()),
-            "no region \"atlantis\": there are eastus, westeurope, japaneast",
+            "no region \"atlantis\": expected one of eastus, westeurope, japaneast",
         ),
         (
             Target::LoseZone(name()),
@@ -94,7 +94,7 @@ fn names_that_are_not_there_are_refused_with_those_that_are() {
         ),
         (
             Target::Cut("eastus".to_owned(), "eastus".to_owned()),
-            "from eastus to itself nothing can be cut",
+            "cannot cut eastus from itself",
         ),
     ] {
         assert_eq!(broken(target), Err(words.to_owned()));

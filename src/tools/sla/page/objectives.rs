@@ -1,4 +1,4 @@
-//! What was promised, what Cosmos DB publishes, and what was measured.
+//! The objectives table: measured values next to those that Cosmos DB publishes.
 
 use std::fmt::Write as _;
 
@@ -11,19 +11,19 @@ use crate::sla::{
 };
 use base::types::Level;
 
-/// A line of the table: what is measured, what Cosmos DB publishes for accounts with one write
-/// region and several regions, and how it is found in a summary.
+/// A table row: its name, Cosmos DB's figure for multi-region accounts with one write region, and a
+/// function that extracts the measured value.
 struct Objective {
     name: &'static str,
     published: &'static str,
     measured: fn(&Summary) -> Option<String>,
 }
 
-/// Published: the reliability guide and the service level agreement of Azure Cosmos DB for NoSQL,
-/// and its page of consistency levels.
+/// The published figures are from the reliability guide, SLA and consistency levels page of Azure
+/// Cosmos DB for NoSQL.
 const OBJECTIVES: [Objective; 11] = [
     Objective {
-        name: "Availability of reads, the worst level",
+        name: "Availability of reads (worst level)",
         published: "99.999 %",
         measured: |summary| worst(summary, |row| matches!(row.act, Act::Read(_))),
     },
@@ -38,13 +38,13 @@ const OBJECTIVES: [Objective; 11] = [
         measured: |summary| worst(summary, |row| row.act == Act::Write),
     },
     Objective {
-        name: "Longest time without a write, of all faults (RTO)",
+        name: "Longest write outage across all faults (RTO)",
         published: "up to an hour or more",
         measured: |summary| longest(summary, Act::Write),
     },
     Objective {
         name: "Acknowledged writes lost (RPO)",
-        published: "none at level strong; else up to 15 min of them",
+        published: "none with strong; otherwise up to 15 min",
         measured: |summary| Some(grouped(summary.run.lost)),
     },
     Objective {
@@ -63,7 +63,7 @@ const OBJECTIVES: [Objective; 11] = [
         measured: |summary| slowest(summary, Act::Write),
     },
     Objective {
-        name: "Time in which the P99 of prefix reads there was below 10 ms",
+        name: "Time with the P99 of local prefix reads below 10 ms",
         published: "99.99 %",
         measured: |summary| {
             let row = of_all(summary, Act::Read(Level::Prefix))?;
@@ -75,7 +75,7 @@ const OBJECTIVES: [Objective; 11] = [
         },
     },
     Objective {
-        name: "Throughput: requests not turned away because there were too many",
+        name: "Throughput: requests not throttled",
         published: "99.99 %",
         measured: |summary| {
             let rows = summary.rows.iter().filter(|row| row.region.is_none());
@@ -83,7 +83,7 @@ const OBJECTIVES: [Objective; 11] = [
         },
     },
     Objective {
-        name: "Reads that kept the promise of their level",
+        name: "Reads that met their consistency level",
         published: "100 %",
         measured: |summary| {
             let all = summary.consistency.iter().map(|level| level.per_cent());
@@ -92,7 +92,7 @@ const OBJECTIVES: [Objective; 11] = [
     },
 ];
 
-/// The table's rows: the objective, a cell for each run, and what Cosmos DB publishes.
+/// Returns the rows: the objective, one cell per run, and Cosmos DB's figure.
 pub(crate) fn rows(runs: &[&Summary]) -> Vec<Vec<String>> {
     let row = |objective: &Objective| {
         let measured =
@@ -106,9 +106,10 @@ pub(crate) fn rows(runs: &[&Summary]) -> Vec<Vec<String>> {
 pub(super) fn write(html: &mut String, summary: &Summary, beside: Option<&Summary>) {
     let _ = writeln!(
         html,
-        "<h2>Objectives</h2>\n<p class=\"soft\">Of clients in regions that were not lost, \
-         availability by {}. The column of Cosmos DB is what it publishes for one write \
-         region among several, a promise to refund, by hours; the rest was measured here.</p>",
+        "<h2>Objectives</h2>\n<p class=\"soft\">For clients in surviving regions, with \
+         availability computed by {}. The Cosmos DB column shows its published, refund-backed \
+         hourly figures for several regions with one write region; the other columns were \
+         measured.</p>",
         if is_long(summary) { "hours" } else { "minutes" }
     );
     let runs: Vec<&Summary> = std::iter::once(summary).chain(beside).collect();
@@ -118,7 +119,7 @@ pub(super) fn write(html: &mut String, summary: &Summary, beside: Option<&Summar
     table(html, &columns, &rows(&runs));
 }
 
-/// The least availability of the acts, of all that survived.
+/// Returns the lowest availability among the selected operations, over surviving regions.
 fn worst(summary: &Summary, is_meant: fn(&Row) -> bool) -> Option<String> {
     let rows = summary.rows.iter().filter(|row| row.region.is_none() && is_meant(row));
     let of_row = |row: &Row| match is_long(summary) {
@@ -128,7 +129,7 @@ fn worst(summary: &Summary, is_meant: fn(&Row) -> bool) -> Option<String> {
     Some(per_cent(rows.map(of_row).reduce(f64::min)?))
 }
 
-/// Whether it has an hour, by which agreements count.
+/// Returns whether the run covers the SLA's one-hour window.
 fn is_long(summary: &Summary) -> bool {
     summary.run.seconds >= HOUR as f64
 }
@@ -143,7 +144,7 @@ fn slowest(summary: &Summary, act: Act) -> Option<String> {
     Some(latency(of_all(summary, act)?.p99))
 }
 
-/// Of all that survived.
+/// Returns the row that aggregates all surviving regions.
 fn of_all(summary: &Summary, act: Act) -> Option<&Row> {
     summary.rows.iter().find(|row| row.region.is_none() && row.act == act)
 }

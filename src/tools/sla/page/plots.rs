@@ -1,4 +1,4 @@
-//! Availability and latency over time, with what was broken behind them.
+//! Plots of availability and latency over time, with faults shaded in the background.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -14,21 +14,21 @@ use crate::sla::{
 };
 use base::types::Level;
 
-/// How many windows a plot has at most: more would be narrower than its lines.
+/// Maximum windows per plot. More would be narrower than the plot's lines.
 const WINDOWS: f64 = 360.0;
 
-/// The colour of faults.
+/// Color of fault bands.
 const FAULT: Colour = "var(--series-4)";
 
-/// Latency over time; where a second run has the same requests, its lines are dashed.
+/// Plots latency over time. A second run with the same operations is drawn dashed.
 pub(super) fn latencies(html: &mut String, history: &History, beside: Option<&History>) {
     let x = Axis::time(history.run.seconds);
     let backdrop = backdrop(history);
     let window = Unit::Time.show(window(history));
     let _ = writeln!(
         html,
-        "<h2>Latency in each region</h2>\n<p class=\"soft\">P99 in windows of {window} s, of \
-         what succeeded, by when it was due.</p>"
+        "<h2>Latency in each region</h2>\n<p class=\"soft\">P99 of successful requests in \
+         windows of {window} s, by scheduled send time.</p>"
     );
     for (act, name) in [
         (Act::Write, "Writes"),
@@ -53,11 +53,11 @@ pub(super) fn latencies(html: &mut String, history: &History, beside: Option<&Hi
     }
 }
 
-/// Which requests from each region succeeded.
+/// Plots request outcomes over time for each region.
 pub(super) fn served(html: &mut String, history: &History) {
     let x = Axis::time(history.run.seconds);
     let backdrop = backdrop(history);
-    html.push_str("<h2>Who was served</h2>\n");
+    html.push_str("<h2>Availability in each region</h2>\n");
     for (place, region) in history.run.regions.iter().enumerate() {
         let strips = strips(history, place, &x, &backdrop);
         let _ = write!(html, "<h3>Clients in {}</h3>\n{}", escape(&region.name), strips.figure());
@@ -82,7 +82,7 @@ fn backdrop(history: &History) -> Backdrop {
     Backdrop { bands, rules: Vec::new(), legend }
 }
 
-/// A row for writes and one for each level of reads from a region.
+/// Builds one region's strips: one for writes and one per read level.
 fn strips(history: &History, place: usize, x: &Axis, backdrop: &Backdrop) -> Strips {
     let states = [
         ("all succeeded", "var(--ok)"),
@@ -103,7 +103,7 @@ fn strips(history: &History, place: usize, x: &Axis, backdrop: &Backdrop) -> Str
     };
     let rows = history.run.acts.iter().map(row).collect();
     Strips {
-        title: "Which requests succeeded, over time".to_owned(),
+        title: "Request outcomes over time".to_owned(),
         x: x.clone(),
         backdrop: backdrop.clone(),
         states: states.to_vec(),
@@ -111,7 +111,7 @@ fn strips(history: &History, place: usize, x: &Axis, backdrop: &Backdrop) -> Str
     }
 }
 
-/// Windows that went alike are one segment.
+/// Merges adjacent windows with the same state into segments.
 fn segments<'a>(probes: impl Iterator<Item = &'a Probe>, window: f64) -> Vec<Segment> {
     let mut counts: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     for probe in probes {
@@ -154,7 +154,7 @@ fn latency(history: &History, act: Act, x: &Axis, backdrop: &Backdrop) -> Chart 
     }
 }
 
-/// A line for each region.
+/// Returns one latency series per region.
 fn series(history: &History, act: Act) -> Vec<Series> {
     let window = window(history);
     let regions = history.run.regions.iter().enumerate();

@@ -1,4 +1,4 @@
-//! Pages of all kinds of runs.
+//! Tests of the HTML report.
 
 use orrery_plot::wellformed;
 
@@ -62,7 +62,7 @@ fn check(history: &History, beside: Option<&History>, words: &str) {
     let html = html((history, &summary), beside);
     wellformed::check(&html).expect("well-formed");
     assert!(html.contains(words), "{words}");
-    assert!(!html.contains("<script"), "nobody's name is a script");
+    assert!(!html.contains("<script"), "names are escaped");
     assert!(!html.contains("http://") || !html.contains("src="), "nothing is fetched");
 }
 
@@ -70,7 +70,7 @@ fn check(history: &History, beside: Option<&History>, words: &str) {
 fn a_page_is_whole_whatever_the_names_and_however_little_was_probed() {
     let empty = History { run: run(HOSTILE), probes: Vec::new() };
     check(&empty, None, "KEPT");
-    check(&empty, Some(&empty), "The same of");
+    check(&empty, Some(&empty), "Details for");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The writes of an undo, in bounded memory. A large plan is in a file without a name, of which
-//! nothing is left however the process ends.
+//! The writes of an undo, held in bounded memory. A large plan spills to an unlinked temporary
+//! file, which disappears however the process exits.
 
 use std::{
     collections::BinaryHeap,
@@ -13,35 +13,35 @@ use tempfile::SpooledTempFile;
 use crate::cli::history::changes::Changed;
 use base::proto::mvccpb::KeyValue;
 
-/// Bytes that stay in memory.
+/// Size above which the plan spills to disk.
 const MEMORY_BYTES: usize = 8 << 20;
 
-/// Writes that one pass over the file puts in order: 24 MiB.
+/// Writes sorted per pass over the file (24 MiB of index entries).
 const SORTED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
 
-/// What is done to one key.
+/// The planned write to one key.
 #[derive(Clone, Message)]
 pub(super) struct Write {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) key: Bytes,
-    /// `None` deletes it.
+    /// The version to restore; `None` deletes the key.
     #[prost(message, optional, tag = "2")]
     pub(super) old: Option<KeyValue>,
-    /// Its mod revision when the plan was made; 0 if it was missing.
+    /// The key's mod revision at planning time; 0 if it did not exist.
     #[prost(int64, tag = "3")]
     pub(super) seen: i64,
 }
 
-/// The rank of a write, and the offset and length of its message. In the file, each message follows
-/// its rank and length.
+/// A write's sort rank, and the offset and length of its message. In the file, each message is
+/// preceded by its rank and length.
 type Place = (u64, u64, u64);
 
-/// Yields writes in the order in which their keys were created, and then the deletions: owners come
-/// before what they own, which would otherwise be collected as garbage.
+/// Yields puts in key creation order, then deletes. Kubernetes owners therefore precede their
+/// dependents, which would otherwise be garbage collected.
 pub(super) struct Plan {
     file: SpooledTempFile,
     count: u64,
-    /// The next one last.
+    /// In reverse order: the next write is last.
     sorted: Vec<Place>,
     taken: Option<Place>,
 }
@@ -51,12 +51,12 @@ impl Plan {
         Plan { file: SpooledTempFile::new(MEMORY_BYTES), count: 0, sorted: Vec::new(), taken: None }
     }
 
-    /// Of all writes that were added.
+    /// Returns the total number of writes added.
     pub(super) fn len(&self) -> u64 {
         self.count
     }
 
-    /// Only before the first [`Plan::take`].
+    /// Adds a write. Must not be called after [`Plan::take`].
     pub(super) fn add(&mut self, Changed { key, then, later }: Changed) -> io::Result<()> {
         let rank = then.as_ref().map_or(u64::MAX, |kv| kv.create_revision.unsigned_abs());
         let write = Write { key, old: then, seen: later.map_or(0, |kv| kv.mod_revision) };
@@ -66,7 +66,7 @@ impl Plan {
         self.file.write_all(&record)
     }
 
-    /// `None` after the last.
+    /// Returns the next write, or `None` at the end.
     pub(super) fn take(&mut self) -> io::Result<Option<Write>> {
         if self.sorted.is_empty() {
             self.sort_next()?;

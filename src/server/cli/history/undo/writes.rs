@@ -1,4 +1,4 @@
-//! Carrying out an undo. A key that can't be written does not hold up the others.
+//! Executes an undo plan. A key that cannot be written does not block the others.
 
 use std::time::Duration;
 
@@ -30,19 +30,19 @@ use base::{
     },
 };
 
-/// Keys and bytes at which a transaction is sent, well within the defaults of `--max-txn-ops` and
+/// Batch limits of a transaction, well below the defaults of `--max-txn-ops` and
 /// `--max-request-bytes`.
 const TXN_KEYS: usize = 100;
 const TXN_BYTES: usize = 512 << 10;
 
-/// Attempts at a transaction while the cluster is unavailable, and the pause in between.
+/// Attempts per transaction while the cluster is unavailable, and the delay between them.
 const ATTEMPTS: u32 = 20;
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Keys that the error names; standard output has all.
+/// Maximum keys listed in the error. Standard output lists all of them.
 const NAMED_MAX: usize = 20;
 
-const CHANGED: &str = "these have changed meanwhile, and were left alone";
+const CHANGED: &str = "skipped because of concurrent changes";
 
 struct Writer<'a> {
     cluster: &'a Cluster,
@@ -50,12 +50,12 @@ struct Writer<'a> {
     report: Report,
     planned: u64,
     done: u64,
-    /// The first keys that were left, each after the reason.
+    /// The first skipped keys, as (reason, key).
     left: Vec<(String, String)>,
 }
 
 /// # Errors
-/// Not all keys are as planned; says which and why.
+/// Fails if any key was not written. The error lists the keys and reasons.
 pub(super) async fn carry_out(
     cluster: &Cluster,
     mut plan: Plan,
@@ -75,7 +75,7 @@ pub(super) async fn carry_out(
         if let Err(status) = writer.write(&batch).await {
             let (why, done) = (of_status(status).message, writer.done);
             return Err(failed(format!(
-                "{why}, after {done} keys; the same command does the rest"
+                "{why}, after {done} keys; rerun the command to continue"
             )));
         }
     }
@@ -89,7 +89,7 @@ impl Writer<'_> {
             match (self.send(part).await, part) {
                 (Ok(outcomes), _) => {
                     for (write, has_succeeded) in part.iter().zip(outcomes) {
-                        // An attempt whose answer was lost may have written it.
+                        // An earlier attempt whose response was lost may have written the key.
                         let is_done = has_succeeded
                             || content(self.get(&write.key).await?.as_ref())
                                 == content(write.old.as_ref());
@@ -111,7 +111,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Whether each key was still as it had been seen, and so was written.
+    /// Sends one transaction. Returns, for each key, whether it was unchanged since planning and
+    /// was therefore written.
     async fn send(&self, writes: &[Write]) -> Result<Vec<bool>, Status> {
         let txn =
             TxnRequest { success: writes.iter().map(guarded).collect(), ..Default::default() };
@@ -130,8 +131,8 @@ impl Writer<'_> {
             .collect())
     }
 
-    /// For a value that leaves no room for a comparison in the request. If another client writes
-    /// between the check and the put, its value is written again.
+    /// Writes a value too large to share a request with a compare. If another client writes between
+    /// the check and the put, that client's value is put back.
     async fn put_unguarded(&self, write: &Write) -> Result<bool, Status> {
         let is_as_seen =
             |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.mod_revision) == write.seen;
@@ -158,7 +159,7 @@ impl Writer<'_> {
         let why = match outcome {
             Ok(true) => return self.done += 1,
             Ok(false) => CHANGED.to_owned(),
-            Err(status) => format!("these have failed ({})", status.message()),
+            Err(status) => format!("failed to write ({})", status.message()),
         };
         let key = kubernetes::key(&write.key);
         self.progress.print(
@@ -170,7 +171,7 @@ impl Writer<'_> {
     }
 
     fn finish(mut self) -> Result<(), Failure> {
-        let text = format!("Done for {} of them.\n", self.done);
+        let text = format!("Keys reverted: {}.\n", self.done);
         self.progress.print(&self.report.fields(text, &json!({ "done": self.done })));
         self.left.sort();
         let sentence = |same: &[(String, String)]| {
@@ -184,7 +185,8 @@ impl Writer<'_> {
     }
 }
 
-/// Whether nothing has happened, for a reason that may lie in single keys.
+/// Returns whether the transaction was rejected without effect, for a reason that may be specific
+/// to some of its keys.
 fn is_refusal(status: &Status) -> bool {
     let causes = [
         "lease not found",
@@ -209,7 +211,7 @@ fn put(old: &KeyValue) -> PutRequest {
     }
 }
 
-/// Happens only if the key is still as it was seen.
+/// Builds a nested transaction that writes only if the key is unchanged since planning.
 fn guarded(Write { key, old, seen }: &Write) -> RequestOp {
     let unchanged = Compare {
         target: CompareTarget::Mod.into(),

@@ -1,4 +1,4 @@
-//! etcd's files beside ours, and what is noted about them.
+//! On-disk state of an adoption: etcd's preserved files and this member's claim.
 
 use std::{
     fs::{self, File},
@@ -15,14 +15,15 @@ use crate::{
 };
 use base::data_dir::DataDir;
 
-/// Where etcd keeps everything. A file of that name stops it: without one it would found an empty
-/// cluster.
+/// etcd's data subdirectory. A regular file of this name keeps etcd from starting; without it etcd
+/// would bootstrap an empty cluster.
 const MEMBER: &str = "member";
 
-/// Where that is afterwards.
+/// The name of etcd's subdirectory after adoption.
 const ASIDE: &str = "etcd-before-orrery";
 
-/// This member's [`Claim`]. It stays, and says that the member has not founded its cluster.
+/// Holds this member's [`Claim`]. The file is kept, as a record that the member did not bootstrap
+/// its cluster.
 const CLAIM: &str = "adoption.json";
 
 const NOTE: &str = "\
@@ -31,22 +32,23 @@ file keeps etcd from starting: revisions would go backwards, and clients would m
 events without noticing. Orrery has logged the way back.
 ";
 
-/// Whether etcd's files have been set aside here, at any time.
+/// Returns whether an adoption was ever started in `dir`.
 pub(in crate::cli) fn is_adopted(dir: &Path) -> bool {
     dir.join(ASIDE).is_dir() || dir.join(CLAIM).exists()
 }
 
-/// Sets etcd's files aside if the flag asks for it and they are whole.
+/// Moves etcd's files aside if `--adopt-etcd-data` is set and they are intact.
 ///
 /// # Errors
-/// Nothing has been changed.
+/// Fails without changing anything if the directory cannot be adopted.
 pub(in crate::cli) fn set_aside(config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
     let about = || format!("--adopt-etcd-data: --data-dir {}", dir.display());
     if !config.settings.adopt_etcd_data {
         if is_adopted(dir) && !DataDir::holds_member(dir) {
             bail!(
-                "--data-dir {}: the adoption of etcd's data is not finished; give --adopt-etcd-data",
+                "--data-dir {}: the adoption of etcd's data is not finished; pass \
+                 --adopt-etcd-data",
                 dir.display()
             );
         }
@@ -54,7 +56,7 @@ pub(in crate::cli) fn set_aside(config: &Config) -> anyhow::Result<()> {
     }
     if let Some(found) = etcd_format::find(dir) {
         if is_adopted(dir) || DataDir::holds_member(dir) {
-            bail!("{}: it holds data of both Orrery and etcd; move one away", about());
+            bail!("{}: contains data of both Orrery and etcd; move one of them away", about());
         }
         let wal = outer_wal_dir(config).unwrap_or(found.wal);
         let left = LeftBehind { wal, ..found };
@@ -74,7 +76,7 @@ pub(super) fn left_behind(config: &Config) -> LeftBehind {
     LeftBehind { snap: aside.join("snap"), wal }
 }
 
-/// Where our log goes: below `--wal-dir` if etcd's is there.
+/// Returns the Raft log directory: a subdirectory of `--wal-dir` if that holds etcd's WAL.
 pub(in crate::cli) fn wal_dir(config: &Config) -> Option<PathBuf> {
     match is_adopted(&config.data_dir) {
         true => outer_wal_dir(config).map(|dir| dir.join("orrery")),
@@ -82,7 +84,7 @@ pub(in crate::cli) fn wal_dir(config: &Config) -> Option<PathBuf> {
     }
 }
 
-/// `--wal-dir`, unless it is among the files that are set aside.
+/// Returns `--wal-dir`, unless it lies inside the directory that is moved aside.
 fn outer_wal_dir(config: &Config) -> Option<PathBuf> {
     let whole = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     config
@@ -91,7 +93,7 @@ fn outer_wal_dir(config: &Config) -> Option<PathBuf> {
         .filter(|dir| !whole(dir).starts_with(whole(&config.data_dir.join(MEMBER))))
 }
 
-/// As it was noted before a restart.
+/// Loads the claim persisted before a restart, if any.
 pub(super) fn claim(dir: &Path) -> anyhow::Result<Option<Claim>> {
     let path = dir.join(CLAIM);
     let claim = match fs::read(&path) {
@@ -106,7 +108,7 @@ pub(super) fn put_claim(dir: &Path, claim: Claim) -> anyhow::Result<()> {
         .with_context(|| dir.join(CLAIM).display().to_string())
 }
 
-/// Durably, and whole or not at all.
+/// Writes a file atomically and durably.
 fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(content)?;
@@ -115,9 +117,9 @@ fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// A line for a shell that makes a data directory of etcd for this member, with all that has been
-/// written since. It goes beside this one, and is then to be given to etcd. etcd's term starts
-/// anew there, so a token of its own gives the cluster another id.
+/// Returns a shell command that builds an etcd data directory for this member, next to the current
+/// one and including all writes since adoption. etcd's term restarts there, so a distinct cluster
+/// token gives the cluster a new ID.
 pub(super) fn way_back(config: &Config, membership: &Membership) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());

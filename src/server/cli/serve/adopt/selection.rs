@@ -1,8 +1,9 @@
-//! Whose data is adopted.
+//! Election of the member whose etcd data is adopted.
 //!
-//! A member that sees a majority is, once and for good, for the one whose log goes furthest. The
-//! one that a majority is for, directly or through others, has won. So two can't win, even if each
-//! member has seen another majority, and the winner's log goes as far as any of its majority.
+//! A member that sees a majority votes, irrevocably, for the one with the most up-to-date log. A
+//! member wins once a majority has voted for it, directly or transitively. There is therefore at
+//! most one winner, even if members saw different majorities, and its log is at least as up to date
+//! as any in its majority.
 
 use crate::raft::transport::{Claim, Stand};
 
@@ -12,11 +13,12 @@ pub(super) enum Next {
     BeFor(u64),
     /// This member has won.
     Import,
-    /// Another one has.
+    /// Another member has won.
     Copy,
 }
 
-/// `others` are the claims of those that answer; `voters` are all that count.
+/// Returns this member's next action. `others` are the claims of the reachable members; only
+/// `voters` count towards a majority.
 pub(super) fn next(own: Claim, others: &[Claim], voters: &[u64]) -> Next {
     if own.stand == Stand::Won {
         return Next::Import;
@@ -24,12 +26,12 @@ pub(super) fn next(own: Claim, others: &[Claim], voters: &[u64]) -> Next {
     if others.iter().any(|other| other.stand == Stand::Won) {
         return Next::Copy;
     }
-    // By the list, so that a member with several URLs counts once.
+    // Iterate over the voters, so that a member with several URLs counts once.
     let of = |id: &u64| [&own].into_iter().chain(others).find(|claim| claim.member == *id);
     let there: Vec<&Claim> = voters.iter().filter_map(of).collect();
     let majority = voters.len() / 2 + 1;
     let furthest = there.iter().map(|claim| (claim.last, claim.member)).max();
-    // A learner decides, too, if it is behind: it may lack the entry that has promoted it.
+    // A learner that is behind votes too, because it may lack the entry that promoted it.
     let is_behind = furthest.is_some_and(|(last, _)| last > own.last);
     let may_decide = own.stand == Stand::Undecided && (voters.contains(&own.member) || is_behind);
     let Some((_, furthest)) = furthest.filter(|_| may_decide && there.len() >= majority) else {
@@ -55,7 +57,8 @@ mod tests {
 
     use super::*;
 
-    /// Members take turns and see some of the others, and in the end all.
+    /// Steps random members. Each sees a random subset of the others at first, and later all of
+    /// them.
     fn choose(random: &mut StdRng, claims: &mut [Claim]) {
         let voters: Vec<u64> = claims.iter().map(|claim| claim.member).collect();
         for turn in 0..300 {

@@ -1,4 +1,4 @@
-//! Connections to the etcd cluster where founding members meet.
+//! Connections to the v3 discovery service.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use tower::service_fn;
 use crate::config::{Endpoint, Registry};
 use base::tls;
 
-/// How connections are made.
+/// TLS and timeout settings for discovery connections.
 pub(crate) struct Dialler {
     tls: Option<Arc<ClientConfig>>,
     dial_timeout: Duration,
@@ -20,14 +20,14 @@ pub(crate) struct Dialler {
     keepalive_timeout: Duration,
 }
 
-/// A stream of bytes in both directions, encrypted or not.
+/// A plaintext or TLS byte stream.
 trait Stream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
 
 impl<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Dialler {
     pub(crate) fn new(registry: &Registry) -> Result<Dialler, tls::Error> {
-        // Files that no endpoint needs are not read.
+        // Read the TLS files only if an endpoint needs them.
         let encrypted = registry.endpoints.iter().any(|endpoint| endpoint.tls);
         Ok(Dialler {
             tls: if encrypted { Some(registry.tls.config()?) } else { None },
@@ -42,7 +42,7 @@ impl Dialler {
             true => format!("[{}]", endpoint.host),
             false => endpoint.host.clone(),
         };
-        // The scheme is only for the request's own headers: the connector encrypts.
+        // The scheme only affects request headers; the connector handles TLS.
         let channel = Channel::from_shared(format!("http://{host}:{}", endpoint.port))
             .unwrap_or_else(|_| Channel::from_static("http://invalid"))
             .connect_timeout(self.dial_timeout)

@@ -1,6 +1,5 @@
-//! The members found in the registry, in the order in which they registered.
+//! Members registered with the discovery service, in registration order.
 
-/// The members that have registered.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     members: Vec<Registered>,
@@ -9,12 +8,12 @@ pub(crate) struct Found {
 #[derive(Debug)]
 struct Registered {
     key: String,
-    /// As `--initial-cluster` has it.
+    /// In `--initial-cluster` syntax.
     member: String,
     create_revision: i64,
 }
 
-/// Why an entry of the registry is ignored.
+/// Reason for ignoring a registry entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Ignored {
     #[error("invalid peer info returned from discovery service")]
@@ -46,13 +45,14 @@ impl Found {
         self.members.len()
     }
 
-    /// Whether the member with this key is one of the first `size`, or can still become one.
+    /// Returns whether the member with `key` is, or can still become, one of the first `size`.
     pub(crate) fn has_room_for(&self, key: &str, size: usize) -> bool {
         let mut first = self.members.iter().take(size);
         self.members.len() < size || first.any(|member| member.key == key)
     }
 
-    /// The first `size` members: more may have registered at the same time.
+    /// Returns the first `size` members as an `--initial-cluster` value. More may have registered
+    /// concurrently.
     pub(crate) fn cluster(&self, size: usize) -> String {
         let first = self.members.iter().take(size).map(|member| member.member.as_str());
         first.collect::<Vec<_>>().join(",")
@@ -63,7 +63,7 @@ impl Found {
 mod tests {
     use super::*;
 
-    /// Members by their names, which are the ends of their keys, each with its revision.
+    /// Builds a list from (name, create revision) pairs.
     fn found(members: &[(&str, i64)]) -> Found {
         let mut found = Found::default();
         for (name, revision) in members {

@@ -1,8 +1,8 @@
-//! Meeting the other founding members in an etcd cluster: each registers under a token, and the
-//! first ones, as many as a size written there beforehand, form the cluster.
+//! Client for etcd's v3 discovery protocol. Each member registers under a shared token, and the
+//! first members, up to a preconfigured size, form the cluster.
 //!
 //! The keys are etcd's: `/_etcd/registry/TOKEN/_config/size` and `.../members/ID`, whose value is
-//! the member as `--initial-cluster` has it.
+//! the member in `--initial-cluster` syntax.
 
 use std::{future::Future, time::Duration};
 
@@ -44,14 +44,14 @@ pub(crate) enum Error {
     Tls(#[from] base::tls::Error),
 }
 
-/// Why one attempt failed; it will be repeated.
+/// A retryable failure of one attempt.
 #[derive(Debug, thiserror::Error)]
 enum Trouble {
     #[error("{}", with_causes(.0))]
     Connection(#[from] transport::Error),
     #[error("{}", .0.message())]
     Answer(#[from] Box<Status>),
-    #[error("no answer in time")]
+    #[error("request timed out")]
     Timeout(#[from] Elapsed),
     #[error("the token is not valid text")]
     Token(#[from] InvalidMetadataValue),
@@ -65,19 +65,19 @@ impl From<Status> for Trouble {
     }
 }
 
-/// tonic's own message is only "transport error"; its causes say why.
+/// Formats an error with its causes, because tonic's own message is just "transport error".
 fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// A connection, with a token if the registry wants one.
+/// A channel, with an auth token if a user is configured.
 type Connected = (Channel, Option<AsciiMetadataValue>);
 
-/// One member's dealings with the registry.
+/// Runs the discovery protocol for one member.
 pub(crate) struct Meeting<'a> {
     registry: &'a Registry,
-    /// What it writes about itself, as `--initial-cluster` has it.
+    /// This member's entry, in `--initial-cluster` syntax.
     member: String,
     own_key: String,
     members_prefix: String,
@@ -103,8 +103,8 @@ impl<'a> Meeting<'a> {
         })
     }
 
-    /// Registers this member and waits until all others have registered too. Returns the founding
-    /// members, as `--initial-cluster` has them.
+    /// Registers this member and waits for the others. Returns the initial cluster in
+    /// `--initial-cluster` syntax.
     pub(crate) async fn join(mut self) -> Result<String, Error> {
         self.see().await?;
         let register =
@@ -137,7 +137,7 @@ impl<'a> Meeting<'a> {
         Ok(found.cluster(size))
     }
 
-    /// The registered members, how many are wanted, and the revision at which that was so.
+    /// Returns the registered members, the expected cluster size, and the revision of the read.
     async fn see(&mut self) -> Result<(Found, usize, i64), Error> {
         let key = format!("/_etcd/registry/{}/_config/size", self.registry.token);
         let size =
@@ -156,7 +156,7 @@ impl<'a> Meeting<'a> {
         Ok((found, size, listed.header.map_or(0, |header| header.revision)))
     }
 
-    /// Follows the members that register, until there are enough of them or the stream ends.
+    /// Watches for registrations until there are `size` members or the stream ends.
     async fn watch(
         &mut self,
         found: &mut Found,
@@ -172,7 +172,7 @@ impl<'a> Meeting<'a> {
             ..Default::default()
         };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // To the server, the end of the requests is the end of the watch.
+        // Keep the request stream open: the server cancels the watch when it closes.
         let requests = futures::stream::once(std::future::ready(create));
         let requests = futures::StreamExt::chain(requests, futures::stream::pending());
         let mut client = WatchClient::new(channel);
@@ -193,7 +193,7 @@ impl<'a> Meeting<'a> {
         Ok(())
     }
 
-    /// Tries until it succeeds, with backoff.
+    /// Retries `attempt` with backoff until it succeeds.
     async fn until_done<T, F>(
         &mut self,
         step: &'static str,
@@ -229,13 +229,13 @@ impl<'a> Meeting<'a> {
         sleep(backoff).await;
     }
 
-    /// Connects to the first endpoint that answers.
+    /// Connects to the first reachable endpoint.
     async fn connect(&self) -> Result<Connected, Trouble> {
-        let (last, others) = self.registry.endpoints.split_last().expect("it is never empty");
+        let (last, others) = self.registry.endpoints.split_last().expect("endpoints are not empty");
         for endpoint in others {
             match self.connect_to(endpoint).await {
                 Ok(connected) => return Ok(connected),
-                Err(trouble) => warn!(endpoint = endpoint.host, error = %trouble, "no connection"),
+                Err(trouble) => warn!(endpoint = endpoint.host, error = %trouble, "failed to connect"),
             }
         }
         self.connect_to(last).await
@@ -253,7 +253,7 @@ impl<'a> Meeting<'a> {
     }
 }
 
-/// Key-value requests of one attempt.
+/// KV client for one attempt.
 struct Client {
     kv: KvClient<Channel>,
     token: Option<AsciiMetadataValue>,
@@ -290,7 +290,7 @@ fn with_token<T>(message: T, token: Option<&AsciiMetadataValue>) -> Request<T> {
 }
 
 fn end_of_prefix(prefix: &str) -> Bytes {
-    // Our prefixes end with a letter, so the next letter ends the range.
+    // The prefixes used here end with a letter, so the increment cannot overflow.
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;

@@ -1,5 +1,5 @@
-//! The founding members from a DNS domain: its SRV records `_etcd-server-ssl._tcp` for members that
-//! are reached with TLS, and `_etcd-server._tcp` for the others.
+//! DNS SRV discovery: `_etcd-server-ssl._tcp` lists the TLS peers and `_etcd-server._tcp` the
+//! plaintext peers.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -16,7 +16,7 @@ pub(crate) enum Error {
     NothingFound(Trouble, Trouble),
 }
 
-/// Why one of the two services has no members.
+/// Failure to find members under one of the two services.
 #[derive(Debug, thiserror::Error)]
 #[error("error querying DNS SRV records for _{service}: {why}")]
 pub(crate) struct Trouble {
@@ -24,11 +24,11 @@ pub(crate) struct Trouble {
     why: String,
 }
 
-/// The scheme of the members' URLs, and the service that lists them.
+/// Peer URL schemes and their SRV service names.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
 
-/// The members as `--initial-cluster` has them. The one at one of our addresses is this member; the
-/// others are numbered until they tell their names.
+/// Returns the members in `--initial-cluster` syntax. The record that resolves to an advertised
+/// address gets this member's name; the others are numbered until they publish theirs.
 pub(crate) async fn members(
     resolver: &TokioResolver,
     domain: &Domain,
@@ -66,13 +66,12 @@ pub(crate) async fn members(
     }
 }
 
-/// An address with its port.
 type Socket = (IpAddr, u16);
 
 struct Search<'a> {
     resolver: &'a TokioResolver,
     name: &'a str,
-    /// Where this member is reached, and whether with TLS.
+    /// This member's advertised addresses, and whether each uses TLS.
     own: Vec<(Socket, bool)>,
     /// Members numbered so far.
     unnamed: usize,

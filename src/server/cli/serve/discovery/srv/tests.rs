@@ -1,4 +1,4 @@
-//! SRV records, answered by a name server on loopback.
+//! Tests of SRV discovery against a DNS server on loopback.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -17,8 +17,8 @@ use tokio::net::UdpSocket;
 
 use super::*;
 
-/// A record of a zone: `_etcd-server._tcp.example.com -> a.example.com:2380`, or
-/// `a.example.com = 10.0.0.1`.
+/// Parses an SRV record (`_etcd-server._tcp.example.com -> a.example.com:2380`) or an A record
+/// (`a.example.com = 10.0.0.1`).
 fn record(line: &str) -> Record {
     let name = |text: &str| Name::from_ascii(format!("{text}.")).unwrap();
     if let Some((of, to)) = line.split_once(" -> ") {
@@ -30,7 +30,7 @@ fn record(line: &str) -> Record {
     Record::from_rdata(name(of), 60, RData::A(A(address.parse::<Ipv4Addr>().unwrap())))
 }
 
-/// Answers from a zone until the test ends; other names do not exist.
+/// Serves `zone` until the test ends. Other names get NXDOMAIN.
 async fn serve(socket: UdpSocket, zone: Arc<Vec<Record>>) {
     let mut datagram = [0; 4096];
     loop {
@@ -64,7 +64,7 @@ async fn resolver(zone: &[&str]) -> TokioResolver {
 const HOSTS: [&str; 3] =
     ["a.example.com = 10.0.0.1", "b.example.com = 10.0.0.2", "c.example.com = 10.0.0.3"];
 
-/// What member `m`, reached at `advertise`, finds in the zone.
+/// Checks the result of discovery for a member `m` that advertises `advertise`.
 #[track_caller]
 fn check(
     records: &[&str],
@@ -104,7 +104,7 @@ async fn the_member_at_our_address_is_ours_and_the_others_are_numbered() {
     ];
     check(&records, "", "http://10.0.0.2:2380", Ok(&found)).await;
     check(&records, "", "http://b.example.com:2380", Ok(&found)).await;
-    // Another port is another member.
+    // A different port means a different member.
     let found = [
         "0=http://a.example.com:2380",
         "1=http://b.example.com:2380",
@@ -121,7 +121,7 @@ async fn the_service_says_whether_members_are_reached_with_tls() {
     ];
     let found = ["m=https://a.example.com:2380", "0=http://b.example.com:2380"];
     check(&records, "", "https://10.0.0.1:2380", Ok(&found)).await;
-    // Our own record is left out if its scheme is wrong.
+    // The member's own record is skipped if its scheme does not match.
     let found = ["0=http://b.example.com:2380"];
     check(&records, "", "http://10.0.0.1:2380", Ok(&found)).await;
 }
