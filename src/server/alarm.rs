@@ -1,7 +1,7 @@
-//! Alarms: what is wrong with which member, known to all members.
+//! Replicated per-member alarms.
 //!
-//! An alarm stays until it is deactivated; the leader does that for a member that was removed.
-//! While one is active the state machine refuses some commands.
+//! An alarm stays active until it is deactivated; the leader deactivates those of removed members.
+//! The state machine rejects some commands while an alarm is active.
 
 mod table;
 
@@ -13,8 +13,8 @@ use base::{
     types::MemberId,
 };
 
-/// A number of etcd's `AlarmType`, or one that a later etcd may give a meaning: clients may
-/// activate any.
+/// A raw `AlarmType` value. Clients may activate any value, including ones that only a later etcd
+/// defines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(i32);
 
@@ -22,12 +22,12 @@ impl Kind {
     pub const NO_SPACE: Kind = Kind(AlarmType::Nospace as i32);
     pub const CORRUPT: Kind = Kind(AlarmType::Corrupt as i32);
 
-    /// `None` for the number that stands for no alarm, or for all of them.
+    /// Returns `None` for `AlarmType::None`, which means either no alarm or all alarms.
     pub fn from_wire(raw: i32) -> Option<Kind> {
         (raw != AlarmType::None as i32).then_some(Kind(raw))
     }
 
-    /// As etcd prints it: the name, or the number if it has no name.
+    /// Formats the type as etcd does: its name, or its number if unknown.
     pub fn name(self) -> String {
         match AlarmType::try_from(self.0) {
             Ok(kind) => kind.as_str_name().to_owned(),
@@ -40,7 +40,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     pub kind: Kind,
-    /// The member that it is about; 0 when it is not known which one is to blame.
+    /// The affected member; 0 if it could not be identified.
     pub member: MemberId,
 }
 
@@ -50,7 +50,7 @@ impl Alarm {
     }
 }
 
-/// The alarms that are active at one moment.
+/// The set of active alarms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms(BTreeSet<Alarm>);
 
@@ -63,30 +63,30 @@ impl Alarms {
         self.0.contains(&alarm)
     }
 
-    /// Whether any member has an alarm of this kind.
+    /// Returns whether any member has an alarm of this kind.
     pub fn has(&self, kind: Kind) -> bool {
         self.0.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// By kind, then by member.
+    /// Iterates in order of kind, then member.
     pub fn iter(&self) -> impl Iterator<Item = Alarm> + '_ {
         self.0.iter().copied()
     }
 
-    /// The alarms of one kind, or all of them.
+    /// Returns the alarms of `kind`, or all alarms if `None`.
     pub fn list(&self, kind: Option<Kind>) -> Vec<AlarmMember> {
         let wanted = |alarm: &Alarm| kind.is_none_or(|kind| alarm.kind == kind);
         self.iter().filter(wanted).map(Alarm::to_wire).collect()
     }
 
-    /// Activates an alarm; doing so twice changes nothing.
+    /// Activates an alarm. Idempotent.
     pub fn activate(&mut self, batch: &mut Batch<'_>, alarm: Alarm) {
         if self.0.insert(alarm) {
             table::put(batch, alarm);
         }
     }
 
-    /// Returns whether the alarm was active.
+    /// Deactivates an alarm and returns whether it was active.
     pub fn deactivate(&mut self, batch: &mut Batch<'_>, alarm: Alarm) -> bool {
         let was_active = self.0.remove(&alarm);
         if was_active {

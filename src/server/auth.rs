@@ -1,12 +1,11 @@
-//! Users, roles and permissions: the replicated tables, and what they let each user do. Passwords
-//! are hashed and tokens issued elsewhere; nothing here has a clock or a secret.
+//! Role-based access control: the replicated user and role tables, and permission checks. Password
+//! hashing and token issuance live elsewhere; this module has no clock and no secrets.
 //!
-//! A caller is checked twice. At the edge, a table (`grpc/method.rs`) says what each method needs:
-//! no user, any user or root, or that it depends on what is asked for. That is then checked where
-//! it is read or written: a read by the rules of the view that answers it, so a member that lags is
-//! never more generous than the keys that it shows; a command when it is applied, by the user and
-//! the auth revision that it carries. Commands that members propose of their own accord are not
-//! checked.
+//! A caller is checked twice. In the API layer, a table (`grpc/method.rs`) gives each method's
+//! requirement: none, any user, root, or request-dependent. The second check happens where the data
+//! is accessed. A read is authorized against the view that serves it, so a lagging member's
+//! permissions always match the keys it returns. A command is authorized at apply time, using the
+//! user and auth revision it carries. Commands that members propose internally are not checked.
 
 mod key_set;
 mod rules;
@@ -16,13 +15,13 @@ pub use rules::{Access, Asker, Rules};
 
 use base::proto::authpb::User;
 
-/// The user that may do everything, and the role that allows it.
+/// Name of the superuser and of its role.
 pub const ROOT: &str = "root";
 
-/// Why a command or a read was refused.
+/// The reason a command or read was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// Authentication is enabled only when some user can disable it.
+    /// Authentication can be enabled only if some user is able to disable it.
     RootUserNotFound,
     RootRoleNotGranted,
     NotEnabled,
@@ -37,17 +36,17 @@ pub enum Rejection {
     PermissionNotGiven,
     PermissionNotGranted,
     PermissionDenied,
-    /// The caller was checked when other rules were in force.
+    /// The caller was authenticated at a different auth revision.
     OldRevision,
-    /// The change would lock root out, or the permission is for no key.
+    /// The change would lock root out, or the permission's key range is empty.
     InvalidManagement,
-    /// Unknown user or wrong password; the caller is not told which.
+    /// Unknown user or wrong password, deliberately indistinguishable.
     AuthenticationFailed,
     /// The user can only authenticate with a certificate.
     NoPasswordUser,
 }
 
-/// What a command changed that tokens depend on.
+/// An applied auth change that affects tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     Enabled,
@@ -58,11 +57,11 @@ pub enum Change {
         secret_digest: bytes::Bytes,
         index: u64,
     },
-    /// Tokens of this user are void.
+    /// All tokens of this user are invalidated.
     LoggedOut(String),
 }
 
-/// Whether a user can only authenticate with a certificate.
+/// Returns whether the user can only authenticate with a certificate.
 pub fn has_no_password(user: &User) -> bool {
     user.options.as_ref().is_some_and(|options| options.no_password)
 }

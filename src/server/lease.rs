@@ -1,4 +1,4 @@
-//! Leases: the replicated table, and the leader's timers.
+//! Leases: the replicated lease table and the leader's expiry timers.
 
 mod expiry;
 pub mod table;
@@ -13,20 +13,20 @@ pub use expiry::{ExpiryQueue, Pace, Renewal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub id: LeaseId,
-    /// The time granted, in seconds.
+    /// Granted TTL in seconds.
     pub ttl_secs: i64,
-    /// The time left at the last checkpoint, in seconds; `None` if it was the full time.
+    /// Remaining TTL at the last checkpoint, in seconds; `None` means the full TTL.
     pub remaining_secs: Option<i64>,
 }
 
-/// What applying a command did to the lease table, for the leader's timers.
+/// An applied change to the lease table, used to update the leader's timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     Granted(Lease),
     Revoked(LeaseId),
-    /// A checkpoint was applied: the lease now has this row.
+    /// A checkpoint was applied; carries the updated row.
     Checkpointed(Lease),
 }
 
-/// Longest time to live that can be granted, as in etcd.
+/// Maximum TTL, as in etcd.
 pub const TTL_MAX: Duration = Duration::from_secs(9_000_000_000);

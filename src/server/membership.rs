@@ -1,4 +1,4 @@
-//! The list of members: which ones belong to the cluster, where to reach them, which ones vote.
+//! Cluster membership: the members, their URLs and their voting status.
 
 pub mod history;
 pub mod ids;
@@ -20,36 +20,37 @@ pub use base::proto::command::{Labels, Role};
 pub use timing::{Agreed, Opinion, TIMING_DEFAULT, Verdict, judge};
 pub use versions::Versions;
 
-/// The membership list at one moment.
+/// The replicated membership state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Members {
-    /// `None` before the cluster's first command was applied.
+    /// `None` until the bootstrap command is applied.
     pub cluster: Option<ClusterId>,
-    /// Its former ids, oldest first: it gets a new one each time that it is recovered by force.
+    /// Previous cluster ids, oldest first. Each forced recovery assigns a new id.
     pub former: Vec<ClusterId>,
     /// Sorted by id.
     pub rows: Vec<Row>,
-    /// Members whose ids may never come back, as they were when they were removed: Raft may need
-    /// them until its own membership has caught up. Sorted by id.
+    /// Removed members as of their removal, sorted by id. Their ids can never be reused, and Raft
+    /// may need the rows until its own configuration catches up.
     pub removed: Vec<Row>,
     pub versions: Versions,
-    /// Commands up to this format may be proposed: every member knows them.
+    /// The highest command format that may be proposed; every member supports it.
     pub format: Format,
-    /// How long members wait for a leader; `None` while each one goes by its own flags.
+    /// Cluster-wide election timing; `None` while each member uses its own flags.
     pub timing: Option<Agreed>,
-    /// Only members that have any.
+    /// Members without labels are omitted.
     pub labels: BTreeMap<MemberId, Labels>,
 }
 
-/// The labels of a member that has none.
+/// Default for a member without labels.
 static NO_LABELS: Labels =
     Labels { region: String::new(), zone: String::new(), role: Role::Voter as i32 };
 
-/// One member, with what only the cluster knows about it.
+/// A member and its internal metadata.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
     pub member: Member,
-    /// Created with the member's data directory; `None` until the member has published itself.
+    /// Generated with the member's data directory; `None` until the member publishes its
+    /// attributes.
     pub incarnation: Option<u64>,
 }
 
@@ -66,18 +67,18 @@ impl Members {
         self.rows.iter().map(|row| MemberId(row.member.id))
     }
 
-    /// Whether it is on the list, and no learner.
+    /// Returns whether `id` is a member and not a learner.
     pub fn votes(&self, id: MemberId) -> bool {
         self.get(id).is_some_and(|row| !row.member.is_learner)
     }
 
-    /// Its id, until it has told its name.
+    /// Returns the member's name, or its id if it has not published one.
     pub fn name(&self, id: MemberId) -> String {
         let name = self.get(id).map(|row| row.member.name.clone());
         name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
 
-    /// Whether the member has published itself to the cluster with this data directory.
+    /// Returns whether the member has published this incarnation (data directory).
     pub fn knows(&self, id: MemberId, incarnation: u64) -> bool {
         self.get(id).is_some_and(|row| row.incarnation == Some(incarnation))
     }
@@ -90,34 +91,33 @@ impl Members {
         self.removed(id).is_some()
     }
 
-    /// Counts the histories of the cluster: each recovery by force gives up the end of the one
-    /// before.
+    /// Returns the number of forced recoveries. Each discards the tail of the previous history.
     pub fn epoch(&self) -> u64 {
         self.former.len() as u64
     }
 
-    /// Where the member stands; empty if it has not said.
+    /// Returns the member's labels, which are empty if it has published none.
     pub fn labels(&self, id: MemberId) -> &Labels {
         self.labels.get(&id).unwrap_or(&NO_LABELS)
     }
 
-    /// What the member is for; a voter unless it has said otherwise.
+    /// Returns the member's role; the default is voter.
     pub fn role(&self, id: MemberId) -> Role {
         self.labels(id).role()
     }
 
-    /// Whether the member keeps what is written, and can lead.
+    /// Returns whether the member is a voter that stores data, and can therefore lead.
     pub fn is_voter_with_keys(&self, id: MemberId) -> bool {
         self.votes(id) && self.role(id) != Role::Witness
     }
 
-    /// The list as clients see it.
+    /// Returns the member list in its API form.
     pub fn list(&self) -> Vec<Member> {
         self.rows.iter().map(|row| row.member.clone()).collect()
     }
 }
 
-/// Why a change of the list was refused.
+/// The reason a membership change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// etcd: "member not found".
@@ -132,15 +132,15 @@ pub enum Rejection {
     TooManyLearners,
     /// etcd: "can only promote a learner member".
     NotLearner(MemberId),
-    /// The member is only there to be read from.
+    /// The member's role is read-only, so it cannot be promoted.
     NeverVotes(MemberId),
-    /// The member votes, and now says that it never does.
+    /// A voter published a read-only role.
     Votes(MemberId),
-    /// All other voters are witnesses: no member would hold what is written.
+    /// All other voters are witnesses, so no voter would store data.
     NobodyHoldsKeys,
-    /// The member came back with another data directory: it may have forgotten votes that it gave.
+    /// The member restarted with a different data directory and may have lost its votes.
     OtherIncarnation(MemberId),
-    /// The cluster's version is no longer the one that the new one was to follow.
+    /// The cluster version differs from the expected previous version.
     VersionChanged,
     /// etcd: "cluster version not found during downgrade".
     VersionUnknown,
@@ -150,8 +150,8 @@ pub enum Rejection {
     DowngradeInProgress,
     /// etcd: "no inflight downgrade job".
     NoDowngrade,
-    /// The timing of elections is no longer the one that the new one was to follow.
+    /// The election timing differs from the expected previous timing.
     TimingChanged,
-    /// Not all members were asked whether they know the format, or a newer one is in force.
+    /// Not every member has confirmed support for the format, or a newer format is active.
     FormatUnasked,
 }

@@ -1,5 +1,5 @@
-//! Connected clusters as they are replicated: how each is reached, and what this cluster is to the
-//! one whose data it holds.
+//! Replicated migration state: the connection settings of each source cluster, and this cluster's
+//! standby state.
 
 pub mod prefix;
 
@@ -15,44 +15,44 @@ use base::proto::connect::{Connection, Standby};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Connections {
-    /// By name.
+    /// Sorted by name.
     pub list: Vec<Connection>,
     pub standby: Standby,
 }
 
-/// Why a standby does not do something.
+/// The reason a standby rejected a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    #[error("this cluster is a standby, and its source takes the writes")]
+    #[error("this cluster is a standby; writes go to its source")]
     Standby,
     #[error("this standby is still copying its source")]
     Copying,
     #[error("this standby is read-only; write at its source")]
     ReadOnly,
-    #[error("users and roles are changed at the source of a standby, which then copies them")]
+    #[error("users and roles must be changed at the source; the standby copies them")]
     Users,
     #[error("this standby no longer follows its source: {0}")]
     Apart(String),
-    #[error("this Orrery has data of its own, and only an empty one can become a standby")]
+    #[error("this cluster has data of its own; only an empty cluster can become a standby")]
     OwnData,
-    #[error("this Orrery already holds the data of {0}")]
+    #[error("this cluster already holds the data of {0}")]
     OtherStandby(String),
-    #[error("this Orrery holds the keys of {0} with another prefix, or with none")]
+    #[error("this cluster already migrates {0} with another prefix, or without one")]
     OtherPrefix(String),
     #[error(
-        "this cluster keeps the keys that begin with {0}, and its source all others; a request cannot name both"
+        "keys with prefix {0} are in this cluster and all others in its source; a request cannot name both"
     )]
     BothSides(String),
     #[error(
-        "this cluster does that only for keys that begin with {0}; its source keeps all others"
+        "only supported for keys that begin with {0}; all other keys are in the source cluster"
     )]
     Outside(String),
-    #[error("the stage of the move has changed meanwhile")]
+    #[error("the migration stage changed concurrently")]
     Changed,
-    /// What comes before it has not been applied, or it has been already.
-    #[error("a change of the source has come out of turn")]
+    /// The change is a duplicate, or its predecessor has not been applied.
+    #[error("a change from the source arrived out of order")]
     OutOfTurn,
-    #[error("revision {0} of the source does not follow from the revisions here")]
+    #[error("revision {0} of the source does not follow from the local history")]
     Differs(i64),
 }
 
@@ -69,8 +69,9 @@ impl Connections {
         Ok(Connections { list, standby: standby(rows)? })
     }
 
-    /// The cluster ids under which the standby's source may be sent requests. After a prefix has
-    /// moved, no comparison can recognise a new id, so that of the last `connect` counts too.
+    /// Returns the cluster ids accepted for the standby's source. After a prefix cutover, a new id
+    /// can no longer be verified by comparing data, so the id from the last `connect` is accepted
+    /// too.
     pub fn source_ids(&self) -> [u64; 2] {
         let Standby { name, prefix, cluster_id, .. } = &self.standby;
         let given =

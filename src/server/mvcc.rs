@@ -1,4 +1,4 @@
-//! The key space: every version of every key, by revision.
+//! The multi-version (MVCC) key-value store: every version of every key, by revision.
 
 pub mod compaction;
 pub mod transfer;
@@ -43,20 +43,20 @@ pub enum Error {
     Storage(#[from] storage::Error),
 }
 
-/// The key space as it was at one moment. Everything read from one view is consistent: the newest
-/// revision, the compaction floor and the data come from one RocksDB snapshot.
+/// A consistent point-in-time view of the key space. The current revision, the compact revision and
+/// the data all come from one RocksDB snapshot.
 pub struct View {
     snapshot: Snapshot,
     head: Head,
 }
 
-/// The answer of HashKV.
+/// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     pub hash: u32,
     /// `None` if nothing was ever compacted.
     pub compact_revision: Option<Revision>,
-    /// The revision that was asked for, or the newest; a negative one is hashed as an empty store.
+    /// The requested revision, or the current one. A negative revision hashes as an empty store.
     pub hash_revision: i64,
 }
 
@@ -73,49 +73,49 @@ impl View {
         Ok(View { snapshot, head })
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     pub fn revision(&self) -> Revision {
         self.head.revision
     }
 
-    /// The compaction floor: the oldest revision that can be read. `None` if nothing was compacted.
+    /// Returns the compact revision (the oldest readable one), or `None` if never compacted.
     pub fn floor(&self) -> Option<Revision> {
         self.head.floor
     }
 
-    /// The rows behind the view, for everything that is stored together with the keys.
+    /// Returns the underlying snapshot, for reading other tables consistently with the keys.
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// Answers with header.revision set to [`View::revision`]; the edge fills in the other header
-    /// fields.
+    /// Executes a Range. Sets `header.revision` to [`View::revision`]; the API layer fills in the
+    /// other header fields.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
         range::range(&self.snapshot, self.head, request)
     }
 
-    /// The same answer a page at a time, by [`View::next_page`].
+    /// Starts a paginated Range. Read the pages with [`View::next_page`].
     pub fn pages(&self, request: &RangeRequest) -> Result<Pages, Error> {
         Pages::new(&self.snapshot, self.head, request)
     }
 
-    /// The next keys of an answer that was begun by this view or an earlier one; empty only if
-    /// there are no more.
+    /// Returns the next page of a Range started on this or an earlier view. The page is empty only
+    /// at the end.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if the answer's revision can no longer be read.
+    /// Returns [`Error::Compacted`] if the Range's revision is no longer readable.
     pub fn next_page(&self, pages: &mut Pages) -> Result<Vec<KeyValue>, Error> {
         self.head.readable(pages.at().get())?;
         pages.next(&self.snapshot)
     }
 
-    /// Answers a transaction that only reads: [`txn::is_read_only`]. Other operations in it get an
-    /// empty response.
+    /// Executes a read-only transaction (see [`txn::is_read_only`]). Write operations get an empty
+    /// response.
     pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, Error> {
         self.txn_with(request, &mut |range| self.range(range))
     }
 
-    /// The same, with `range` answering its ranges.
+    /// Like [`View::txn`], but delegates Range operations to `range`.
     pub fn txn_with(
         &self,
         request: &TxnRequest,
@@ -124,27 +124,26 @@ impl View {
         txn::read(&self.snapshot, self.head, request, range)
     }
 
-    /// `revision` 0 stands for the newest.
+    /// Computes HashKV at `revision`; 0 means the current revision.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         hash::hash_kv(&self.snapshot, self.head, revision)
     }
 
-    /// HashKV at `to` as it was before the store was compacted there, when `from` was the floor.
-    /// Correct as long as nothing above `from` has been removed.
+    /// Computes HashKV at `to` as it was before the compaction to `to`, when the compact revision
+    /// was `from`. Valid only while nothing above `from` has been physically removed.
     pub fn hash_before(&self, from: Option<Revision>, to: Revision) -> Result<HashKv, Error> {
         hash::hash_before(&self.snapshot, from, to)
     }
 
-    /// The hash at a revision if the store were compacted at `floor`; `None` if it is compacted
-    /// further, or does not have the revision.
+    /// Computes the hash at `revision` as if the store were compacted at `compact_rev`. Returns
+    /// `None` if the store is compacted further or does not have the revision.
     pub fn hash_as_if(&self, floor: Option<Revision>, revision: i64) -> Result<Option<u32>, Error> {
         hash::hash_as_if(&self.snapshot, self.head, floor, revision)
     }
 
-    /// What happened to the keys of `ranges` from revision `from` on, oldest first, without
-    /// previous versions. Revisions that touch none of the ranges are left out. Reads at most about
-    /// `max_bytes` of stored versions, in whole revisions; the second value is the first revision
-    /// that was not read.
+    /// Returns the events in `ranges` starting at revision `from`, oldest first and without
+    /// `prev_kv`, and the first unread revision. Omits revisions that touch none of the ranges.
+    /// Reads whole revisions, up to about `max_bytes` of stored data.
     pub fn history(
         &self,
         ranges: &[KeyRange],
@@ -154,14 +153,14 @@ impl View {
         history::history(&self.snapshot, self.head, ranges, from, max_bytes)
     }
 
-    /// A page of the versions of a key before a revision, the newest first, back to the one that
-    /// was current at the floor. A deletion has only its key and revision.
+    /// Returns a page of the versions of `key` older than `before`, newest first, back to the
+    /// version live at the compact revision. A tombstone has only its key and revision set.
     pub fn versions(&self, key: &Bytes, before: Option<Revision>) -> Result<Vec<KeyValue>, Error> {
         history::versions(&self.snapshot, self.head, key, before)
     }
 
-    /// The version of a key that was current just before `revision`, for a watcher's prev_kv.
-    /// `None` if there was none or it is compacted.
+    /// Returns the version of `key` that was live just before `revision`, or `None` if there was
+    /// none or it is compacted. Used for watch events.
     pub fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, Error> {
         let Some(at) = revision.previous() else { return Ok(None) };
         if self.head.floor.is_some_and(|floor| at < floor) {

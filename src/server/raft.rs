@@ -1,7 +1,7 @@
-//! Consensus: openraft with our log, our state machine and our connections.
+//! Consensus: openraft combined with Orrery's log, state machine and transport.
 //!
-//! The only module that names openraft's types. The layer above sees [`Raft`]: propose commands,
-//! get a read index, know the leader, change the membership.
+//! No other module uses openraft's types. Higher layers use [`Raft`] to propose commands, get a
+//! read index, observe the leader and change the membership.
 
 mod applied;
 mod apply;
@@ -84,7 +84,7 @@ type OpenRaft = openraft::Raft<TypeConfig, ApplyHandle>;
 type OpenMetrics = openraft::RaftMetrics<TypeConfig>;
 type MetricsReceiver = WatchReceiverOf<TypeConfig, OpenMetrics>;
 
-/// A running member of the Raft group. Clones share it.
+/// Handle to the local Raft node. Cheap to clone.
 #[derive(Clone)]
 pub struct Raft(Arc<Shared>);
 
@@ -108,8 +108,8 @@ struct Shared {
     clock: WallClock,
 }
 
-/// How close to the leader's log a learner must be to become a voter, in entries: near enough that
-/// the quorum does not wait for it noticeably.
+/// Maximum lag, in entries, at which a learner may become a voter without noticeably delaying
+/// commits.
 pub(crate) const CAUGHT_UP_WITHIN: u64 = 1024;
 
 impl Raft {
@@ -117,45 +117,43 @@ impl Raft {
         self.0.id
     }
 
-    /// Makes this the first membership of a new group. Every founding member may call it, with the
-    /// same members; a member that already has a log ignores it.
+    /// Bootstraps the Raft group with `members`. Every initial member may call this with the same
+    /// list; it is a no-op on a member that already has a log.
     ///
     /// # Errors
-    /// Raft has stopped.
+    /// Fails if Raft has stopped.
     pub async fn initialize(&self, members: &[MemberId]) -> Result<(), ReadError> {
         let members: BTreeSet<u64> = members.iter().map(|id| id.0).collect();
         match self.open().await.initialize(members).await {
             Ok(()) => Ok(()),
             Err(error) if error.fatal().is_some() => Err(ReadError::Stopped),
-            // It has already been initialized.
+            // Already initialized.
             Err(_) => Ok(()),
         }
     }
 
-    /// openraft, for one call.
+    /// Acquires the current openraft instance for one call.
     async fn open(&self) -> Call {
         self.0.runs.call().await
     }
 
-    /// The timing in force here.
+    /// Returns the active heartbeat interval and election timeout.
     pub fn timing(&self) -> Timing {
         self.0.runs.timing()
     }
 
-    /// This time plus two election timeouts: a caller that waits this long outlasts a change of
-    /// leader.
+    /// Adds 2 election timeouts to `time`, so that a timeout outlasts a leader change.
     pub fn with_elections(&self, time: Duration) -> Duration {
         time + self.timing().election * 2
     }
 
-    /// The usual round trip to the voter that is farthest from here; `None` if none is known.
+    /// Returns the typical round-trip time to the most distant voter, if known.
     pub(crate) fn longest_round_trip(&self) -> Option<Duration> {
         self.voters().into_iter().filter_map(|id| self.0.peers.round_trip(id)).max()
     }
 
-    /// Switches to another timing if this member can be spared: not while it leads others, nor
-    /// while a snapshot is under way, which would start again. Returns whether the timing is in
-    /// force.
+    /// Switches to `timing` unless this member leads other voters or a snapshot transfer is in
+    /// progress, which the restart would abort. Returns whether `timing` is active.
     pub(crate) async fn adopt(&self, timing: Timing) -> bool {
         let leads = *self.0.leader.borrow() == Some(self.0.id) && self.voters().len() > 1;
         if !leads && !self.is_sending_snapshot() && self.0.snapshots_received.is_empty() {
@@ -164,60 +162,59 @@ impl Raft {
         self.timing() == timing
     }
 
-    /// Restarts openraft with this timing once it has answered all open requests. New ones wait
-    /// meanwhile.
+    /// Restarts openraft with `timing` once in-flight calls have completed. New calls wait.
     pub(crate) async fn restart(&self, timing: Timing) {
         self.0.runs.replace(timing).await;
     }
 
-    /// The current leader and term; changes are announced.
+    /// Subscribes to the current leader and term.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership.clone()
     }
 
-    /// The current leader, without the term.
+    /// Subscribes to the current leader, ignoring term changes.
     pub fn leader(&self) -> watch::Receiver<Option<MemberId>> {
         self.0.leader.clone()
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader.
     pub fn leads(&self) -> bool {
         self.0.leadership.borrow().leader == Some(self.0.id)
     }
 
-    /// How far this member has applied the log.
+    /// Returns this member's apply progress.
     pub fn applied(&self) -> &Applied {
         &self.0.applied
     }
 
-    /// Index of the newest entry that this member knows to be committed; 0 before the first.
+    /// Returns the commit index known to this member, or 0 if there is none.
     pub fn committed_index(&self) -> u64 {
         let committed =
             |metrics: &OpenMetrics| metrics.local_committed.as_ref().map(openraft_index);
         self.look(committed).unwrap_or(0).max(self.0.applied.index())
     }
 
-    /// Whether Raft has ended, by order or by an error; nothing will be answered any more.
+    /// Returns whether Raft has stopped, by shutdown or by a fatal error.
     pub fn is_stopped(&self) -> bool {
         self.0.runs.is_ended()
     }
 
-    /// Returns when Raft has ended, with the reason.
+    /// Waits until Raft has stopped, and returns the reason.
     pub async fn stopped(&self) -> String {
-        // The metrics would wake the caller several times for each write; this changes seldom, and
-        // is closed once Raft has ended.
+        // The metrics change several times per write. The leadership channel rarely changes, and
+        // closes when Raft stops.
         let _ = self.leadership().wait_for(|_| false).await;
         let ended = |metrics: &OpenMetrics| {
             let reason = metrics.running_state.as_ref().err()?;
             self.is_stopped().then(|| reason.to_string())
         };
-        self.until(ended).await.unwrap_or_else(|| "Raft has ended".into())
+        self.until(ended).await.unwrap_or_else(|| "Raft has stopped".into())
     }
 
-    /// Returns the reason once this member must exit: Raft has ended, or the log cannot be written.
-    /// openraft notices the latter only at its next append or vote, which may never come.
+    /// Waits until Raft stops or a log write fails, and returns the reason; the member must then
+    /// exit. openraft only notices a log failure at its next append or vote, which may never come.
     pub async fn failed(&self) -> String {
-        /// If openraft was waiting for the write, it reports the failure itself, with the entry.
+        /// Lets openraft report the failure first, with the entry, if it was awaiting the write.
         const GRACE: Duration = Duration::from_millis(500);
         let log = async {
             let error = self.0.log.failed().await;
@@ -231,29 +228,29 @@ impl Raft {
         }
     }
 
-    /// Returns once this member's data is known not to be the cluster's history. It has stopped
-    /// voting and following by then, and must end.
+    /// Waits until this member's data is found to diverge from the cluster's history. By then it
+    /// has stopped voting and accepting entries, and it must exit.
     pub async fn diverged(&self) -> Divergence {
         self.0.history.divergence().await
     }
 
-    /// The check behind [`Raft::diverged`].
+    /// Returns the checker behind [`Raft::diverged`].
     pub(crate) fn history(&self) -> &HistoryCheck {
         &self.0.history
     }
 
-    /// Voters of the newest membership; of a joint one, both halves.
+    /// Returns the voters of the latest membership, including both halves of a joint configuration.
     pub fn voters(&self) -> BTreeSet<MemberId> {
         self.look(|metrics| metrics.membership_config.voter_ids().map(MemberId).collect())
     }
 
-    /// The members whose messages still count: all in the newest membership that was applied here,
-    /// and all in a later one that may yet fail. Changes are announced.
+    /// Subscribes to the members whose messages are accepted: those in the last applied membership,
+    /// and those in a later one that may not commit.
     pub fn participants(&self) -> watch::Receiver<BTreeSet<MemberId>> {
         self.0.participants.clone()
     }
 
-    /// Whether these members could elect a leader by themselves.
+    /// Returns whether `members` form a quorum.
     pub(crate) fn is_quorum(&self, members: &BTreeSet<MemberId>) -> bool {
         let among = |voters: &BTreeSet<u64>| {
             voters.iter().filter(|voter| members.contains(&MemberId(**voter))).count()
@@ -264,17 +261,17 @@ impl Raft {
         })
     }
 
-    /// How long this member has known of no leader.
+    /// Returns how long this member has been without a leader.
     pub(crate) fn leaderless_for(&self) -> Duration {
         self.0.heard.leaderless_for()
     }
 
-    /// Whether one set of voters is about to replace another.
+    /// Returns whether the membership is a joint configuration.
     pub(crate) fn is_joint(&self) -> bool {
         self.look(|metrics| metrics.membership_config.membership().get_joint_config().len() > 1)
     }
 
-    /// Whether this member votes.
+    /// Returns whether this member is a voter.
     pub fn is_voter(&self) -> bool {
         self.look(|metrics| metrics.membership_config.voter_ids().any(|id| id == self.0.id.0))
     }
@@ -286,15 +283,16 @@ impl Raft {
         self.look(learners)
     }
 
-    /// Whether the learner has nine tenths of the leader's log, as etcd requires before a
-    /// promotion. `None` if this member does not lead.
+    /// Returns whether the learner has 90% of the leader's log, as etcd requires for promotion, or
+    /// `None` if this member is not the leader.
     pub fn learner_is_ready(&self, id: MemberId) -> Option<bool> {
         let (last, matched) = self.look(|metrics| (metrics.last_log_index, matched(metrics)));
         let (last, matched) = (last.unwrap_or(0), matched?.get(&id).copied().flatten());
         Some(matched.is_some_and(|matched| matched.saturating_mul(10) >= last.saturating_mul(9)))
     }
 
-    /// Learners close enough to the leader's log to vote. Empty if this member does not lead.
+    /// Returns the members that are close enough to the leader's log to vote. Empty if this member
+    /// is not the leader.
     pub(crate) fn caught_up(&self) -> BTreeSet<MemberId> {
         let (last, matched) = self.look(|metrics| (metrics.last_log_index, matched(metrics)));
         let (last, Some(matched)) = (last.unwrap_or(0), matched) else { return BTreeSet::new() };
@@ -302,28 +300,28 @@ impl Raft {
         matched.into_iter().filter(|(_, index)| near(index)).map(|(id, _)| id).collect()
     }
 
-    /// Adds a learner, and returns once that is committed.
+    /// Adds a learner and waits for the change to commit.
     ///
     /// # Errors
-    /// Not the leader, or another change is under way.
+    /// Fails if this member is not the leader, or another change is in progress.
     pub async fn add_learner(&self, id: MemberId) -> Result<(), ChangeFailed> {
         let run = self.open().await.leave();
         let added = run.open.add_learner(id.0, EmptyNode {}, false).await;
         added.map(drop).map_err(|error| ChangeFailed(error.to_string()))
     }
 
-    /// Makes a learner a voter, and returns once that is committed.
+    /// Promotes a learner and waits for the change to commit.
     ///
     /// # Errors
-    /// Not the leader, or another change is under way.
+    /// Fails if this member is not the leader, or another change is in progress.
     pub async fn add_voter(&self, id: MemberId) -> Result<(), ChangeFailed> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id.0]))).await
     }
 
-    /// Removes a member, and returns once that is committed.
+    /// Removes a member and waits for the change to commit.
     ///
     /// # Errors
-    /// Not the leader, or another change is under way.
+    /// Fails if this member is not the leader, or another change is in progress.
     pub async fn remove(&self, id: MemberId) -> Result<(), ChangeFailed> {
         let ids = BTreeSet::from([id.0]);
         if self.voters().contains(&id) {
@@ -333,11 +331,11 @@ impl Raft {
         }
     }
 
-    /// Waits until a member is a voter, or is none, in a membership that has been applied here:
-    /// whichever member stops after that, the quorum is that of this membership. `None` if Raft
-    /// ends first.
+    /// Waits until a non-joint membership in which the voter status of `id` equals `votes` is
+    /// applied locally. From then on its quorum applies, whichever member stops. Returns `None` if
+    /// Raft stops first.
     ///
-    /// This member need not see its own removal applied: the others decide that.
+    /// A member does not wait to apply its own removal, which the remaining members commit.
     pub(crate) async fn until_voter(&self, id: MemberId, votes: bool) -> Option<()> {
         self.until(|metrics| {
             let (membership, applied) = (&metrics.membership_config, metrics.last_applied.as_ref());
@@ -349,11 +347,11 @@ impl Raft {
         .await
     }
 
-    /// Completes a change of voters whose leader was lost half-way, and returns once that is
-    /// committed.
+    /// Leaves a joint configuration that a previous leader did not complete, and waits for the
+    /// change to commit.
     ///
     /// # Errors
-    /// Not the leader, or another change is under way.
+    /// Fails if this member is not the leader, or another change is in progress.
     pub(crate) async fn finish_change(&self) -> Result<(), ChangeFailed> {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
@@ -364,10 +362,11 @@ impl Raft {
         changed.map(drop).map_err(|error| ChangeFailed(error.to_string()))
     }
 
-    /// Hands leadership to a voter that has the whole log, and returns once it leads.
+    /// Transfers leadership to voter `to` once it has caught up, and waits until it is the leader.
     ///
     /// # Errors
-    /// It did not take over in time; the winner of the next election leads.
+    /// Fails if `to` does not take over within `timeout`. The next election then decides the
+    /// leader.
     pub async fn transfer_leader(
         &self,
         to: MemberId,
@@ -379,7 +378,7 @@ impl Raft {
         let deadline = Instant::now() + timeout;
         self.until_caught_up(to, deadline).await?;
         let transfer = {
-            // First, so that a cancelled call does not leave an order noted that was never given.
+            // Await first, so that cancellation cannot record a transfer that was never started.
             let open = self.open().await;
             self.note_order(to);
             open.trigger().transfer_leader(to.0).await
@@ -395,9 +394,9 @@ impl Raft {
         }
     }
 
-    /// Waits until a voter has all current entries: only then may it be told to take over, since
-    /// openraft never takes the order back. Newer entries reach it at about the same time as the
-    /// order.
+    /// Waits until voter `id` has all entries that exist now. A transfer must not start earlier,
+    /// because openraft never aborts one. Newer entries arrive at about the same time as the
+    /// transfer request.
     async fn until_caught_up(&self, id: MemberId, deadline: Instant) -> Result<(), ChangeFailed> {
         let now = self.look(|metrics| metrics.last_log_index.unwrap_or(0));
         let level = self.until(|metrics| {
@@ -407,17 +406,17 @@ impl Raft {
         });
         match tokio::time::timeout_at(deadline, level).await {
             Ok(Some(())) => Ok(()),
-            Ok(None) | Err(_) => Err(ChangeFailed(format!("{id} does not catch up"))),
+            Ok(None) | Err(_) => Err(ChangeFailed(format!("{id} did not catch up"))),
         }
     }
 
-    /// Waits until `found` finds something in openraft's metrics; `None` if Raft ends first.
+    /// Waits until `f` returns `Some` for openraft's metrics. Returns `None` if Raft stops first.
     async fn until<T>(&self, found: impl Fn(&OpenMetrics) -> Option<T>) -> Option<T> {
         let mut run = self.0.runs.now();
         loop {
             let mut metrics = run.metrics.clone();
             loop {
-                // Held no longer than this line: openraft waits while its metrics are borrowed.
+                // Keep the borrow to this statement: it blocks openraft.
                 let it = found(&metrics.borrow_and_update());
                 if it.is_some() {
                     return it;
@@ -434,8 +433,8 @@ impl Raft {
         self.0.runs.look(look)
     }
 
-    /// The member that should lead when this one stops: of the connected voters that hold keys, the
-    /// one with the longest log. `None` if this member does not lead, or is the only voter.
+    /// Returns the best leadership transfer target: the connected non-witness voter with the
+    /// longest log. Returns `None` if this member is not the leader or there is no such voter.
     pub fn successor(&self) -> Option<MemberId> {
         let (voters, matched) = (self.voters(), self.look(matched)?);
         let can_lead = |id: MemberId| {
@@ -446,29 +445,29 @@ impl Raft {
         others.max_by_key(|(_, matched)| *matched).map(|(id, _)| id)
     }
 
-    /// The connections to other members.
+    /// Returns the peer transport.
     pub(crate) fn peers(&self) -> &Peers {
         &self.0.peers
     }
 
-    /// Ends Raft on this member. Leadership should have been handed over before.
+    /// Shuts down the local Raft node. Leadership should be transferred first.
     pub async fn shut_down(&self) {
         self.0.runs.end().await;
         self.0.applied.close();
     }
 }
 
-/// Entries that the target of a transfer may lack when it is told to take over. They are on their
-/// way to it, no new ones follow, and it waits for them before it obeys; under load a voter always
-/// lacks some.
+/// Maximum lag, in entries, of the target when a leadership transfer starts; under load it is never
+/// zero. The entries are in flight, no new ones follow, and the target waits for them before it
+/// campaigns.
 const TRANSFER_LAG_MAX: u64 = 1024;
 
-/// A change that Raft did not carry out, in openraft's words, for the log.
+/// A failed membership change or leadership transfer, with a message for the log.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ChangeFailed(String);
 
-/// The newest index that each member is known to hold; `None` if this member does not lead.
+/// Returns the match index of each member, or `None` if this member is not the leader.
 fn matched(metrics: &OpenMetrics) -> Option<BTreeMap<MemberId, Option<u64>>> {
     let replication = metrics.replication.as_ref()?;
     let index = |id: &Option<_>| id.as_ref().map(openraft_index);

@@ -1,4 +1,5 @@
-//! The replicated state: what every member must do, and hold, after the same log.
+//! The replicated state machine: applies committed log entries deterministically, so that all
+//! members reach the same state.
 
 mod alarm;
 mod apply;
@@ -59,7 +60,7 @@ pub use mirror::discard_copy;
 pub use permission::{Denied, Judge};
 pub use view::View;
 
-/// An entry of the Raft log, decoded.
+/// A decoded Raft log entry.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub id: LogId,
@@ -69,67 +70,67 @@ pub struct Entry {
 #[derive(Clone, Debug)]
 pub enum Payload {
     Blank,
-    /// An encoded Raft membership, kept for the Raft layer.
+    /// An encoded Raft membership, stored on behalf of the Raft layer.
     Membership(Bytes),
     Command(Command),
 }
 
-/// What applying one entry did. The caller sends replies and events.
+/// The result of applying one entry. The caller dispatches the reply and the events.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
     pub reply: Result<Reply, Rejection>,
     /// Revision of the key space after the entry.
     pub revision: Revision,
-    /// Changes to keys, all of `revision`; empty when the revision did not move.
+    /// Key events, all at `revision`; empty if the revision did not advance.
     pub events: Vec<Event>,
     pub leases: Vec<crate::lease::Change>,
-    /// The list of members, what they agreed on, or the account of regions has changed.
+    /// The membership, a cluster-wide setting or the region policy has changed.
     pub members_changed: bool,
     /// The active alarms have changed.
     pub alarms_changed: bool,
-    /// The connections to other clusters have changed, or the stage.
+    /// A source connection or the migration stage has changed.
     pub connections_changed: bool,
-    /// Changes that tokens depend on.
+    /// Auth changes that affect tokens.
     pub auth: Vec<rights::Change>,
-    /// What applying took, by the first key of each segment; empty while nothing is priced.
+    /// Storage work per segment start key; empty while rate limiting is off.
     pub work: Vec<(Bytes, Work)>,
 }
 
-/// The answer to one command. In the headers of responses, only header.revision is set.
+/// The result of a command. Response headers have only `revision` set.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// For blank entries, Raft memberships, and commands whose answer is empty.
+    /// For blank entries, Raft memberships, and commands without a result.
     Done,
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// Compaction continues in the background; the floor is in force. Also the answer to a forced
-    /// recovery.
+    /// The new compact revision is in effect; physical compaction continues in the background. Also
+    /// returned by a forced recovery.
     Compact(Compacted),
-    /// A snapshot of the source is in force, with its revision and its floor.
+    /// A copied source snapshot is now visible, with its revision and compact revision.
     Copied,
     BudgetsSet,
     LeaseGrant(LeaseGrantResponse),
     Alarm(AlarmResponse),
-    /// The list after the change, and the member that it was about.
+    /// The affected member, and the member list after the change.
     Members {
         member: Member,
         members: Vec<Member>,
     },
-    /// The second part of the token.
+    /// Carries the second part of the token.
     TokenGiven {
         index: u64,
     },
 }
 
-/// The compaction floor before and after a compaction.
+/// The compact revision before and after a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
     pub from: Option<Revision>,
     pub to: Revision,
 }
 
-/// A deterministic refusal: every member gives the same answer, and none changes anything.
+/// A deterministic command failure: identical on every member, and without side effects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rejection {
     KeyNotFound,
@@ -146,18 +147,18 @@ pub enum Rejection {
     Auth(rights::Rejection),
     Region(base::region::Rejection),
     Connection(crate::migration::Rejection),
-    /// They are no longer those that were to be changed.
+    /// The rate limit configuration was changed concurrently.
     BudgetsChanged,
-    /// The keys with a prefix would exceed their limit, which `amount` gives with its unit.
+    /// A prefix quota would be exceeded. `amount` is the quota with its unit.
     OverLimit {
         prefix: String,
         amount: String,
     },
-    /// The command itself is invalid; the checks at the edge let none through.
+    /// The command is invalid. Validation in the API layer normally prevents this.
     Malformed(&'static str),
 }
 
-/// Applies the log. Everything that it keeps in memory is also on disk.
+/// Applies log entries to the store. All in-memory state is also persisted.
 pub struct StateMachine {
     storage: Storage,
     position: Position,
@@ -169,20 +170,20 @@ pub struct StateMachine {
     in_force: InForce,
 }
 
-/// Why a command was not carried out.
+/// The reason a command was not applied.
 enum Failure {
     Rejected(Rejection),
-    /// An error of this member's disk: the member must stop.
+    /// A local storage error, which is fatal for this member.
     Storage(storage::Error),
 }
 
 impl StateMachine {
-    /// Must be called again after a snapshot was installed.
+    /// Loads the state from `storage`. Must be called again after installing a snapshot.
     pub fn open(storage: Storage) -> Result<StateMachine, storage::Error> {
         StateMachine::open_telling(storage, InForce::default())
     }
 
-    /// The same, and keeps `in_force` up to date with the applied rules of authentication.
+    /// Like [`StateMachine::open`], and keeps `cache` up to date with the applied auth rules.
     pub fn open_telling(
         storage: Storage,
         in_force: InForce,
@@ -202,22 +203,21 @@ impl StateMachine {
         &self.position
     }
 
-    /// The newest revision of the key space.
+    /// Returns the current MVCC revision.
     pub fn revision(&self) -> Revision {
         self.head.revision
     }
 
-    /// Applies entries in order and writes all their changes, with the new position, at once.
+    /// Applies `entries` in order, and writes their changes and the new position atomically.
     ///
-    /// Deterministic: the same entries leave every member with the same tables, as far as it has
-    /// them, however they are divided into batches. An error comes from this member's disk; the
-    /// member must stop.
+    /// Deterministic: regardless of batching, the same entries produce the same rows in every table
+    /// that a member stores. An error is a local storage failure, and the member must stop.
     pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Applied>, storage::Error> {
-        Ok(self.apply_up_to(entries, i64::MAX)?.expect("no revision is greater"))
+        Ok(self.apply_up_to(entries, i64::MAX)?.expect("no revision exceeds i64::MAX"))
     }
 
-    /// The same, unless an entry makes a revision beyond `limit`. Then nothing is written, and the
-    /// inner error is the number of entries before that one.
+    /// Like [`StateMachine::apply`], but writes nothing if an entry would advance the revision
+    /// beyond `limit`. The inner error is then the number of entries before that entry.
     pub fn apply_up_to(
         &mut self,
         entries: Vec<Entry>,
@@ -283,7 +283,7 @@ impl StateMachine {
         Ok(Ok(applied))
     }
 
-    /// Whether this member skips a command, since it holds no keys.
+    /// Returns whether this member skips `command` because it is a witness and stores no keys.
     fn passes_over(&self, command: &Command) -> bool {
         let needs_keys = |operation| about(operation).reach == Reach::Keys;
         self.storage.scope() == Scope::Cluster && command.operation.as_ref().is_some_and(needs_keys)

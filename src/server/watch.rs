@@ -1,22 +1,21 @@
-//! Watching: events from the apply loop to many watchers, each exactly once and in order.
+//! Watch: delivers events from the apply loop to watchers, exactly once and in order.
 //!
-//! The apply loop feeds *streams*, not watchers: a client may have thousands of watchers on one
-//! stream, and a queue for each would cost thousands of times as much time and memory.
-//! - [`WatchHub`] knows which keys each stream watches, and puts the events of a revision into the
-//!   bounded queues of only those streams that watch one of its keys. Publishing costs a look-up
-//!   per event and a push per stream that wants it; the other streams are not even woken. All
-//!   streams share the same events ([`published`]).
-//! - A stream that is too slow loses its queue, not its events: it is told from which revision on
-//!   it has to read the store ([`feed`]). Nothing waits for it, and it costs no more than an empty
-//!   queue.
-//! - [`stream`] is the protocol as a state machine without clocks, tasks or sockets: it matches
-//!   events with its watchers, and lets those that are behind read the history in bounded passes.
-//! - A client that does not keep up gets several revisions in one response ([`responses`]).
-//! - [`session`] drives a stream: it waits, and reads the store.
+//! The apply loop feeds *streams*, not watchers: a stream may carry thousands of watchers, and a
+//! queue per watcher would multiply time and memory accordingly.
+//! - [`WatchHub`] indexes the keys that each stream watches, and pushes a revision only to the
+//!   bounded queues of matching streams. Publishing costs one lookup per event and one push per
+//!   matching stream; other streams are not woken. Events are shared between streams
+//!   ([`published`]).
+//! - A slow stream loses its queue but no events: it gets the revision from which to read the store
+//!   ([`feed`]). It never blocks the apply loop, and costs no more than an empty queue.
+//! - [`stream`] implements the protocol as a state machine without clocks, tasks or I/O. It matches
+//!   events to watchers, and catches up unsynced watchers with bounded history reads.
+//! - A slow client gets several revisions per response ([`responses`]).
+//! - [`session`] drives a stream: it does the waiting and the store reads.
 //!
-//! No watcher misses an event: its keys are registered under the same lock under which revisions
-//! are published. So each revision either is covered by the head that the watcher is given, and
-//! then is in the store, or comes through the queue.
+//! No watcher misses an event, because watchers are registered and revisions published under the
+//! same lock. Each revision is therefore either at or below the head returned at registration, and
+//! thus in the store, or delivered through the queue.
 
 mod event_batch;
 mod feed;
@@ -66,18 +65,18 @@ pub struct Batch {
     pub events: Arc<[SharedEvent]>,
 }
 
-/// How many streams and watchers there are, for metrics.
+/// Stream and watcher counts, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub streams: usize,
     pub watchers: usize,
-    /// Watchers that are behind and read the store.
+    /// Watchers that are catching up from the store.
     pub catching_up: usize,
-    /// Events in the queues of streams, including those of other keys in the same revisions.
+    /// Events in stream queues, including non-matching events of the same revisions.
     pub pending_events: usize,
 }
 
-/// Where the apply loop publishes and watchers subscribe. Clones share it.
+/// Fans out events from the apply loop to watch streams. Cheap to clone.
 #[derive(Clone)]
 pub struct WatchHub {
     shared: Arc<Shared>,
@@ -86,39 +85,37 @@ pub struct WatchHub {
 struct Shared {
     open: OpenHistory,
     bounds: Bounds,
-    /// The newest published revision. Changes under the lock of `registry`, after the queues.
+    /// The latest published revision. Updated under the `registry` lock, after the queues.
     head: AtomicI64,
     registry: Mutex<Registry>,
     catching_up: AtomicUsize,
     turns: Arc<Semaphore>,
 }
 
-/// Opens the history in its current state.
+/// Opens a view of the current history.
 type OpenHistory = Box<dyn Fn() -> Result<Box<dyn History>, mvcc::Error> + Send + Sync>;
 
-/// Limits that keep a slow watcher from costing others anything.
+/// Limits that isolate other clients from a slow watcher.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     feed: FeedBounds,
-    /// Bytes of stored versions that one read of the history may examine.
+    /// Maximum bytes of stored versions scanned per history read.
     read_bytes: usize,
     responses: ResponseBounds,
-    /// Concurrent reads of the history, over all streams.
+    /// Maximum concurrent history reads across all streams.
     reads: usize,
 }
 
-/// - 4,096 batches are 0.2 s of 20,000 writes per second: a stream whose task was held up for that
-///   long need not read the store. 4 MiB limit how many large values one stalled stream keeps
-///   alive.
-/// - 512 KiB are read and sorted out in a few milliseconds, which is how long the live watchers of
-///   the same stream wait.
-/// - etcd prepares up to 128 responses with one revision each on a stream before it sends up to
-///   1,000 revisions in one: a client that looks at single responses sees the same here. Those with
-///   several revisions stay small, as many clients accept no more than 4 MiB at once. A client's
-///   next request waits until everything that is ready has been sent, so that is also limited to 4
-///   MiB.
-/// - 4 reads keep a disk busy. After a snapshot all streams want to read at once, and the rest of
-///   the server must go on meanwhile.
+/// - 4,096 batches are 0.2 s at 20,000 writes per second, so a stream whose task is delayed that
+///   long stays synced. 4 MiB bounds the values that a stalled stream keeps in memory.
+/// - Reading and matching 512 KiB takes a few milliseconds, during which synced watchers on the
+///   same stream wait.
+/// - etcd buffers up to 128 single-revision responses per stream before it batches up to 1,000
+///   revisions per response; matching this gives clients the same response boundaries. Batched
+///   responses stay small because many clients reject messages over 4 MiB. A client's next request
+///   waits until all ready responses are sent, so those are also limited to 4 MiB.
+/// - 4 concurrent reads saturate a disk. After a snapshot install all streams read at once, and
+///   they must not starve the rest of the server.
 const BOUNDS: Bounds = Bounds {
     feed: FeedBounds { batches: 4096, bytes: 4 << 20 },
     read_bytes: 512 << 10,
@@ -132,7 +129,7 @@ const BOUNDS: Bounds = Bounds {
 };
 
 impl WatchHub {
-    /// `head` is the newest revision in `storage`.
+    /// Creates a hub. `head` is the current revision of `storage`.
     pub fn new(storage: Storage, head: Revision) -> WatchHub {
         let open = move || Ok(Box::new(View::new(storage.snapshot())?) as Box<dyn History>);
         WatchHub::with_history(Box::new(open), head, BOUNDS)
@@ -150,8 +147,8 @@ impl WatchHub {
         WatchHub { shared: Arc::new(shared) }
     }
 
-    /// Called by the apply loop after the batches have been written, in order of revision. Never
-    /// waits: a stream that is behind has to read the store instead.
+    /// Publishes batches in revision order. The apply loop calls this after writing them. Never
+    /// blocks on a stream: a slow stream reads the store instead.
     pub fn publish(&self, batches: Vec<Batch>) {
         let mut registry = self.registry();
         for batch in batches {
@@ -161,28 +158,28 @@ impl WatchHub {
         }
     }
 
-    /// Called after a snapshot has replaced the store, or the revision has jumped: every watcher
-    /// then reads the store from its own next revision on.
+    /// Makes every watcher catch up from the store, starting at its own next revision. Called after
+    /// a snapshot install or a revision jump.
     pub fn reset(&self, head: Revision) {
         let registry = self.registry();
         registry.miss(Missed { from: self.head().next(), through: head });
         self.shared.head.store(head.get(), Ordering::Release);
     }
 
-    /// The newest revision that watchers are told about.
+    /// Returns the latest published revision.
     pub fn head(&self) -> Revision {
         Revision::from_wire(self.shared.head.load(Ordering::Acquire))
-            .expect("only revisions are stored")
+            .expect("head is a valid revision")
     }
 
-    /// Opens a stream with one watcher, whose responses are never split.
+    /// Opens a stream with one watcher, whose responses are never fragmented.
     pub fn watch(&self, create: WatchCreateRequest) -> Session {
         let mut session = self.open(usize::MAX);
         session.request(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         session
     }
 
-    /// Opens a stream. A client that takes fragments gets responses below `max_response_bytes`.
+    /// Opens a stream. Watchers that enable `fragment` get responses below `max_response_bytes`.
     pub fn open(&self, max_response_bytes: usize) -> Session {
         Session::new(self.clone(), Stream::new(self.subscribe(), max_response_bytes))
     }
@@ -196,7 +193,7 @@ impl WatchHub {
             streams: feeds.len(),
             watchers,
             catching_up: self.shared.catching_up.load(Ordering::Relaxed),
-            // The registry is unlocked again, so the apply loop can go on.
+            // Computed outside the registry lock, to avoid blocking the apply loop.
             pending_events: feeds.iter().map(|feed| feed.pending_events()).sum(),
         }
     }
@@ -208,23 +205,22 @@ impl WatchHub {
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.shared.registry.lock().expect("nothing panics while it holds the registry")
+        self.shared.registry.lock().expect("registry lock poisoned")
     }
 }
 
-/// One stream's place in the hub. Dropping it gives up the place; its watchers must be removed
-/// first.
+/// A stream's registration with the hub. Unsubscribes on drop; its watchers must be removed first.
 struct Subscription {
     hub: WatchHub,
     id: StreamId,
     feed: Arc<Feed>,
-    /// What this stream has added to the hub's count.
+    /// This stream's contribution to the hub's count of unsynced watchers.
     catching_up: usize,
 }
 
 impl Subscription {
-    /// Registers a watcher. Of the revisions after the one returned, all with an event in the range
-    /// come through the feed; everything earlier is in the store.
+    /// Registers a watcher and returns the head revision. Later revisions with an event in `range`
+    /// arrive through the feed; all others are in the store.
     fn add(&self, range: &KeyRange, prev_kv: bool) -> Revision {
         let mut registry = self.hub.registry();
         registry.add(self.id, range, prev_kv);

@@ -1,18 +1,18 @@
-//! The keys that a user may read or write, all its roles taken together.
+//! The merged key ranges that a user's roles allow it to read or write.
 
 use bytes::Bytes;
 
 use base::types::KeyRange;
 
-/// Keys as intervals that neither overlap nor touch, in order.
+/// Sorted, disjoint, non-adjacent key intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeySet(Vec<Interval>);
 
-/// Keys from `start` on that are smaller than `end`.
+/// The half-open interval `[start, end)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Interval {
     start: Bytes,
-    /// `None` for no end.
+    /// `None` if unbounded.
     end: Option<Bytes>,
 }
 
@@ -31,11 +31,11 @@ impl FromIterator<KeyRange> for KeySet {
     }
 }
 
-/// Consecutive keys outside a set: the first, and the key before which they end, if they do.
+/// An interval outside a set: inclusive start, and exclusive end if bounded.
 pub(super) type Gap = (Bytes, Option<Bytes>);
 
 impl KeySet {
-    /// The first keys at or after `from` that are not in the set; `None` if there are none.
+    /// Returns the first gap at or after `from`, if any.
     pub(super) fn gap_from(&self, from: Bytes) -> Option<Gap> {
         let behind = self.0.partition_point(|interval| interval.start <= from);
         let start = match behind.checked_sub(1) {
@@ -45,10 +45,9 @@ impl KeySet {
         Some((start, self.0.get(behind).map(|next| next.start.clone())))
     }
 
-    /// Whether all keys of the range are in the set.
+    /// Returns whether the set contains every key of `range`.
     ///
-    /// A range that ends before it begins has no keys; as in etcd, its first key must be in the
-    /// set.
+    /// An inverted range is empty, but as in etcd its start key must be in the set.
     pub(super) fn covers(&self, range: &KeyRange) -> bool {
         let start = range.start();
         let behind = self.0.partition_point(|interval| interval.start <= *start);
@@ -77,7 +76,7 @@ impl From<KeyRange> for Interval {
 }
 
 impl Interval {
-    /// Whether no key lies between this interval and one that begins at `start`.
+    /// Returns whether this interval overlaps or adjoins one that begins at `start`.
     fn reaches(&self, start: &Bytes) -> bool {
         self.end.as_ref().is_none_or(|end| start <= end)
     }
@@ -96,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    /// `a` is one key, `a-c` the keys from `a` up to `c`, `a-` all keys from `a` on.
+    /// Parses `a` as a single key, `a-c` as `[a, c)`, and `a-` as all keys from `a`.
     fn range(text: &str) -> KeyRange {
         let key = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         match text.split_once('-') {
@@ -138,7 +137,7 @@ mod tests {
         check("a-z b-c", "a-z y", "");
     }
 
-    /// How etcd treats a range without keys.
+    /// Matches etcd's handling of empty ranges.
     #[test]
     fn of_a_range_that_ends_before_it_begins_the_first_key_counts() {
         check("b-d", "c-b c-c c-a", "d-b a-a e-c");
@@ -162,7 +161,7 @@ mod tests {
             ranges in prop::collection::vec(any_range(), 0..5),
             asked in any_range(),
         ) {
-            // There are more keys between any two keys of one byte, and after the last one.
+            // Also probe keys between the one-byte keys and after the last one.
             let keys = (0..=9u8).flat_map(|key| [vec![key], vec![key, 0], vec![key, 7]]);
             let mut inside = keys.filter(|key| asked.contains(key));
             let expected = inside.all(|key| ranges.iter().any(|range| range.contains(&key)));

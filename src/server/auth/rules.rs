@@ -1,4 +1,4 @@
-//! Who may do what, at one auth revision.
+//! Permission checks against the users and roles of one auth revision.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +15,27 @@ use base::{
     types::KeyRange,
 };
 
-/// The user that asks.
+/// The identity attached to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asker<'a> {
     /// Empty for an anonymous caller, and for a certificate without a name.
     pub user: &'a str,
-    /// Auth revision that the credentials were checked at; 0 for an anonymous caller.
+    /// Auth revision at which the credentials were verified; 0 for an anonymous caller.
     pub auth_revision: u64,
 }
 
-/// What is done to keys.
+/// The type of key access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
     Write,
 }
 
-/// What all users may do, at one auth revision.
+/// The permissions of all users at one auth revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rules {
     state: State,
-    /// By name. Empty while authentication is disabled.
+    /// Keyed by user name. Empty while authentication is disabled.
     users: BTreeMap<Bytes, Rights>,
 }
 
@@ -62,7 +62,7 @@ impl Rules {
         self.state
     }
 
-    /// The caller must have authenticated.
+    /// Requires an authenticated caller.
     pub fn check_user(&self, asker: Asker<'_>) -> Result<(), Rejection> {
         if self.state.enabled && asker.auth_revision == 0 {
             return Err(Rejection::UserEmpty);
@@ -70,7 +70,7 @@ impl Rules {
         Ok(())
     }
 
-    /// As in etcd, the caller may have been checked at an older auth revision.
+    /// Requires the root role. As in etcd, an older auth revision is accepted.
     pub fn check_root(&self, asker: Asker<'_>) -> Result<(), Rejection> {
         if !self.state.enabled {
             return Ok(());
@@ -85,7 +85,7 @@ impl Rules {
         }
     }
 
-    /// Whether the asker may do this to every key of the range.
+    /// Requires `access` to every key of `range`.
     pub fn check(
         &self,
         asker: Asker<'_>,
@@ -110,7 +110,7 @@ impl Rules {
         Err(Rejection::PermissionDenied)
     }
 
-    /// The first keys at or after `from` that [`Rules::check`] refuses; `None` if there are none.
+    /// Returns the first interval at or after `from` that [`Rules::check`] denies, if any.
     pub fn refused_from(&self, asker: Asker<'_>, access: Access, from: Bytes) -> Option<Gap> {
         if !self.state.enabled {
             return None;
@@ -147,7 +147,7 @@ impl Rights {
     }
 }
 
-/// The keys that a permission is for.
+/// Returns the key range of a permission.
 fn range(permission: &Permission) -> KeyRange {
     KeyRange::from_wire(permission.key.clone(), permission.range_end.clone())
 }

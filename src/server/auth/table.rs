@@ -1,4 +1,4 @@
-//! The rows: users and roles in etcd's own encoding, and the state of authentication.
+//! Storage of users and roles (in etcd's encoding) and of the auth status.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,11 +9,11 @@ use crate::storage::{
 };
 use base::proto::authpb::{Role, User};
 
-/// Whether authentication is enabled, and how often users, roles or permissions have changed.
+/// The auth enabled flag and the auth revision, which counts user, role and permission changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
     pub enabled: bool,
-    /// 1 in an untouched store, as in etcd.
+    /// Starts at 1, as in etcd.
     pub revision: u64,
 }
 
@@ -24,7 +24,7 @@ impl State {
         let Some(row) = rows.get(Table::Meta, &MetaKey::Auth.key())? else {
             return Ok(State::UNTOUCHED);
         };
-        State::decode(&row).ok_or_else(|| Table::Meta.corrupt("state of authentication"))
+        State::decode(&row).ok_or_else(|| Table::Meta.corrupt("auth status"))
     }
 
     pub fn put(self, batch: &mut Batch<'_>) {
@@ -54,12 +54,12 @@ pub fn role(rows: &dyn Rows, name: &str) -> Result<Option<Role>, Error> {
     get(rows, Table::Roles, name)
 }
 
-/// All users, by name.
+/// Returns all users, sorted by name.
 pub fn users(rows: &dyn Rows) -> Result<Vec<User>, Error> {
     all(rows, Table::Users)
 }
 
-/// All roles, by name.
+/// Returns all roles, sorted by name.
 pub fn roles(rows: &dyn Rows) -> Result<Vec<Role>, Error> {
     all(rows, Table::Roles)
 }

@@ -1,4 +1,4 @@
-//! The leader's timers.
+//! Lease expiry timers and checkpoint scheduling on the leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,19 +8,19 @@ use std::{
 use super::Lease;
 use base::types::LeaseId;
 
-/// Leases that a new leader lets expire within one second. Three quarters of the thousand that it
-/// can revoke in that time, so that leases granted later do not expire late.
+/// Maximum expiries per second that a new leader schedules: 3/4 of the revoke rate of 1,000/s, so
+/// that leases granted later still expire on time.
 const EXPIRIES_PER_SECOND: usize = 750;
 
-/// Rows have whole seconds: a smaller difference is not worth a checkpoint.
+/// Minimum TTL drift worth a checkpoint; the table stores whole seconds.
 const UNTOLD_MIN: Duration = Duration::from_secs(1);
 
-/// What a lease that nobody renews may gain by a change of leader, however long it was granted for.
+/// Maximum time an unrenewed lease can gain from a leader change, regardless of its TTL.
 const UNTOLD_MAX: Duration = Duration::from_secs(30);
 
-/// When each lease expires, as seen by this leader.
+/// The leader's lease deadlines.
 ///
-/// Not replicated: deadlines are in this machine's monotonic time, so a new leader builds its own.
+/// Not replicated: deadlines use the local monotonic clock, so each new leader rebuilds the queue.
 #[derive(Debug, Default)]
 pub struct ExpiryQueue {
     deadlines: BTreeSet<(Instant, LeaseId)>,
@@ -29,48 +29,47 @@ pub struct ExpiryQueue {
 
 #[derive(Debug)]
 struct Timer {
-    /// As in its row.
+    /// Copy of the replicated row.
     lease: Lease,
     deadline: Instant,
-    /// Its revocation may be in the log: it can no longer be saved.
+    /// A revoke may be in the log, so the lease can no longer be renewed.
     revoking: bool,
-    /// A checkpoint that is not in its row yet may be in the log.
+    /// An unapplied checkpoint may be in the log.
     telling: bool,
-    /// It has not been renewed since this leader began to count.
+    /// Not renewed since this leader started its timers.
     idle: bool,
 }
 
-/// When other members are told that a lease has less time left than they know.
+/// Controls how eagerly remaining TTLs are checkpointed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// Seldom: a lease that is renewed in time never causes a write.
+    /// Normal operation: a lease that is renewed on time never causes a write.
     Steady,
-    /// This leader is about to stop: the next one knows only what it is told now.
+    /// The leader is about to stop; its successor only sees what is checkpointed now.
     Last,
 }
 
-/// How an attempt to renew a lease went.
+/// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// It has its full time again.
+    /// The lease has its full TTL again.
     Renewed {
         ttl_secs: i64,
     },
-    /// It has expired, and its revocation is on the way: wait for that, it cannot be saved.
+    /// The lease has expired and cannot be renewed. The caller should wait for the pending revoke.
     Expired,
     Unknown,
 }
 
 impl ExpiryQueue {
-    /// Starts over with the leases that a new leader finds. It cannot know when they were last
-    /// renewed, so each gets the time left at its last checkpoint, plus `extension` for the time
-    /// without a leader.
+    /// Rebuilds the timers on a new leader. The last renewal times are unknown, so each lease gets
+    /// its checkpointed remaining TTL, plus `extension` to cover the leaderless period.
     pub fn promote(&mut self, leases: &[Lease], now: Instant, extension: Duration) {
         self.clear();
         let mut by_time: Vec<_> =
             leases.iter().map(|lease| (now + time_left(lease) + extension, lease)).collect();
         by_time.sort_by_key(|(deadline, lease)| (*deadline, lease.id));
-        // Leases that would expire together are spread over the seconds that revoking them takes.
+        // Spread out leases that would expire together, to stay within the revoke rate.
         let mut window = now;
         let mut in_window = 0;
         for (deadline, lease) in by_time {
@@ -85,8 +84,8 @@ impl ExpiryQueue {
         self.timers.values_mut().for_each(|timer| timer.idle = true);
     }
 
-    /// Starts over with the current leases: none could be renewed for a while, so each gets what a
-    /// new leader would give it.
+    /// Restarts the timers after a period in which renewals were impossible. Each lease gets the
+    /// deadline that a new leader would set.
     pub fn resume(&mut self, now: Instant, extension: Duration) {
         let timers = std::mem::take(&mut self.timers);
         let leases: Vec<Lease> =
@@ -103,23 +102,23 @@ impl ExpiryQueue {
         }
     }
 
-    /// The revocation of a lease is about to be proposed. It may be committed at any time from then
-    /// on, even after this leader was cut off from its quorum for a while.
+    /// Records that a revoke is about to be proposed. It may commit at any later time, even after
+    /// this leader temporarily loses quorum.
     pub fn revoking(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.revoking = true;
         }
     }
 
-    /// The revocation of a lease was refused, and is in no log: a client that could not renew it
-    /// while this leader had no quorum still can.
+    /// Records that the revoke was rejected and is in no log, so a client that was unable to renew
+    /// during the quorum loss can still do so.
     pub fn spared(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.revoking = false;
         }
     }
 
-    /// Leadership is lost: the new leader keeps the time now.
+    /// Drops all timers, as on loss of leadership.
     pub fn clear(&mut self) {
         self.deadlines.clear();
         self.timers.clear();
@@ -130,8 +129,8 @@ impl ExpiryQueue {
         self.set(lease, now + time_left(&lease));
     }
 
-    /// Gives a lease its full time again. No client may be promised that time while the next leader
-    /// would give it less: see [`ExpiryQueue::is_short`].
+    /// Resets a lease to its full TTL. The renewal must not be acknowledged while the next leader
+    /// would allow less; see [`ExpiryQueue::has_checkpoint`].
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Renewal {
         let Some(timer) = self.timers.get(&id) else { return Renewal::Unknown };
         if timer.revoking || timer.deadline <= now {
@@ -145,85 +144,85 @@ impl ExpiryQueue {
         Renewal::Renewed { ttl_secs: lease.ttl_secs }
     }
 
-    /// A checkpoint was applied. It records what the other members know; the timer runs on.
+    /// Records an applied checkpoint. The deadline is unchanged.
     pub fn checkpointed(&mut self, lease: Lease) {
         if let Some(timer) = self.timers.get_mut(&lease.id) {
             (timer.lease, timer.telling) = (lease, false);
         }
     }
 
-    /// A checkpoint that gives a lease its full time is committed, and no later one is proposed.
+    /// Records that a checkpoint restoring the full TTL has committed, with no later one proposed.
     pub fn full_time_committed(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             (timer.lease.remaining_secs, timer.telling) = (None, false);
         }
     }
 
-    /// Whether other members may believe that less than the full time is left, or may come to
-    /// believe it by a checkpoint on its way. A later checkpoint corrects that.
+    /// Returns whether an applied or in-flight checkpoint may give the lease less than its full TTL
+    /// on other members. A later checkpoint can reset it.
     pub fn is_short(&self, id: LeaseId) -> bool {
         let short = |timer: &Timer| timer.telling || timer.lease.remaining_secs.is_some();
         self.timers.get(&id).is_some_and(short)
     }
 
-    /// A checkpoint of a lease is about to be proposed.
+    /// Records that a checkpoint is about to be proposed.
     pub fn telling(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.telling = true;
         }
     }
 
-    /// The checkpoint of a lease was refused, and is in no log.
+    /// Records that the checkpoint was rejected and is in no log.
     pub fn untold(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.telling = false;
         }
     }
 
-    /// The lease was revoked.
+    /// Removes the timer of a lease.
     pub fn forget(&mut self, id: LeaseId) {
         if let Some(timer) = self.timers.remove(&id) {
             self.deadlines.remove(&(timer.deadline, id));
         }
     }
 
-    /// Leases to revoke, earliest first. They stay queued until the revocation has been applied.
+    /// Returns the expired leases, earliest first. They stay queued until the revoke is applied.
     pub fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> + '_ {
         self.deadlines.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
-    /// When the next lease runs out.
+    /// Returns the earliest deadline.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// All leases, the next to expire first.
+    /// Returns all leases in expiry order.
     pub fn by_deadline(&self) -> impl Iterator<Item = LeaseId> + '_ {
         self.deadlines.iter().map(|(_, id)| *id)
     }
 
-    /// The time left; zero if the lease has expired.
+    /// Returns the remaining TTL, which is zero for an expired lease.
     pub fn remaining(&self, id: LeaseId, now: Instant) -> Option<Duration> {
         let timer = self.timers.get(&id)?;
         Some(timer.deadline.saturating_duration_since(now))
     }
 
-    /// Seconds left, rounded down, and seconds granted; `None` for an expired lease, too.
+    /// Returns the remaining TTL (rounded down) and the granted TTL in seconds, or `None` if the
+    /// lease is unknown or expired.
     pub fn time_to_live(&self, id: LeaseId, now: Instant) -> Option<(i64, i64)> {
         let left = self.remaining(id, now).filter(|left| !left.is_zero())?;
         let left_secs = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
         Some((left_secs, self.timers.get(&id)?.lease.ttl_secs))
     }
 
-    /// Leases with the seconds that the other members should be told, rounded up: the time left
-    /// without the `extension` that the next leader will give to each.
+    /// Returns the leases due for a checkpoint, each with its remaining TTL in seconds (rounded
+    /// up), excluding the `extension` that the next leader will add.
     ///
-    /// The next leader gives each lease the time in its row, so a lease whose holder is gone
-    /// outlives its time by what no member was told. For a lease that was renewed under this
-    /// leader, the others are told when half of its time is lost: clients renew after a third, so
-    /// theirs never cause a write. For one that has not been renewed since this leader began, they
-    /// are told much sooner: otherwise leaders that follow each other quickly would keep it
-    /// forever.
+    /// The next leader restarts each lease from its checkpoint, so an abandoned lease outlives its
+    /// TTL by the time not yet checkpointed. A lease renewed under this leader is checkpointed once
+    /// half of its recorded TTL has elapsed; clients renew after a third, so healthy leases never
+    /// cause a write. A lease not renewed under this leader is checkpointed much sooner, or
+    /// frequent leader changes would keep it alive forever.
     pub fn checkpoints(
         &self,
         now: Instant,
@@ -248,7 +247,7 @@ impl ExpiryQueue {
         })
     }
 
-    /// Whether there is something to tell other members, or a checkpoint is on its way.
+    /// Returns whether any checkpoint is due or in flight.
     pub fn has_news(&self, now: Instant, pace: (Pace, Duration)) -> bool {
         let telling = self.timers.values().any(|timer| timer.telling);
         telling || self.checkpoints(now, pace).next().is_some()
@@ -262,18 +261,18 @@ impl ExpiryQueue {
     }
 }
 
-/// The time left according to the replicated table.
+/// Returns the remaining TTL recorded in the replicated table.
 fn time_left(lease: &Lease) -> Duration {
     seconds(lease.remaining_secs.unwrap_or(lease.ttl_secs))
 }
 
-/// Whole seconds, rounded up.
+/// Rounds up to whole seconds.
 fn seconds_begun(time: Duration) -> i64 {
     let whole = time.as_secs() + u64::from(time.subsec_nanos() > 0);
     i64::try_from(whole).unwrap_or(i64::MAX)
 }
 
-/// Limited, so that adding it to an instant cannot overflow.
+/// Converts to a `Duration`, clamped so that adding it to an `Instant` cannot overflow.
 fn seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or(0)).min(super::TTL_MAX)
 }

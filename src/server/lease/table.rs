@@ -1,4 +1,4 @@
-//! The replicated lease table, and which keys are attached to which lease.
+//! The replicated lease table and the index of keys attached to each lease.
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ pub fn get(rows: &dyn Rows, id: LeaseId) -> Result<Option<Lease>, Error> {
     }
 }
 
-/// All leases, by id.
+/// Returns all leases, ordered by id.
 pub fn all(rows: &dyn Rows) -> Result<Vec<Lease>, Error> {
     let mut cursor = rows.cursor(Table::Leases);
     cursor.seek(&[])?;
@@ -29,7 +29,7 @@ pub fn all(rows: &dyn Rows) -> Result<Vec<Lease>, Error> {
     Ok(leases)
 }
 
-/// At most `limit` keys that are attached to any lease, in the order of the leases.
+/// Returns up to `limit` keys attached to any lease, in lease order.
 pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error> {
     let (mut cursor, mut keys) = (rows.cursor(Table::LeaseKeys), Vec::new());
     cursor.seek(&[])?;
@@ -41,7 +41,7 @@ pub fn first_attached(rows: &dyn Rows, limit: usize) -> Result<Vec<Bytes>, Error
     Ok(keys)
 }
 
-/// Keys attached to a lease, sorted.
+/// Returns the sorted keys attached to a lease.
 pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     let mut cursor = rows.cursor_to(Table::LeaseKeys, End::OfPrefix(&lease_key(id)));
     cursor.seek(&lease_key(id))?;
@@ -57,7 +57,7 @@ pub fn keys(rows: &dyn Rows, id: LeaseId) -> Result<Vec<Bytes>, Error> {
     Ok(keys)
 }
 
-/// The smallest key of a lease that is at least `from` and, if that is given, less than `before`.
+/// Returns the smallest key in `[from, before)` attached to a lease. `before: None` is unbounded.
 pub fn first_key(
     rows: &dyn Rows,
     id: LeaseId,
@@ -78,7 +78,7 @@ pub fn put(batch: &mut Batch<'_>, lease: &Lease) {
     batch.put(Table::Leases, &lease_key(lease.id), row.encode());
 }
 
-/// Its keys must have been detached.
+/// Removes a lease. Its keys must already be detached.
 pub fn remove(batch: &mut Batch<'_>, id: LeaseId) {
     batch.delete(Table::Leases, &lease_key(id));
 }

@@ -1,5 +1,5 @@
-//! The identity of a cluster's history. Cluster ids come from flags, so a cluster that is restored
-//! or bootstrapped again may have its predecessor's.
+//! The history id. The cluster id is not unique enough: it is derived from flags, so a restored or
+//! re-bootstrapped cluster may reuse its predecessor's.
 
 use prost::Message;
 
@@ -10,10 +10,10 @@ use crate::storage::{
 };
 use base::proto::care::{BackupOwner, HistoryIdentity, history_identity::Origin};
 
-/// All fields are 0 if none is recorded.
+/// Reads the history identity. All fields are 0 if none is recorded.
 pub fn read(rows: &dyn Rows) -> Result<HistoryIdentity, Error> {
     let row = rows.get(Table::Meta, &MetaKey::History.key())?.unwrap_or_default();
-    HistoryIdentity::decode(row).map_err(|_| Table::Meta.corrupt("the identity of the history"))
+    HistoryIdentity::decode(row).map_err(|_| Table::Meta.corrupt("history identity"))
 }
 
 /// Replaces the identity.
@@ -21,7 +21,7 @@ pub fn put(batch: &mut Batch<'_>, history: &HistoryIdentity) {
     batch.put(Table::Meta, &MetaKey::History.key(), history.encode_to_vec());
 }
 
-/// Begins a history whose parent is the current one, unless that has the same id.
+/// Starts `child` as a branch of the current history, unless both have the same non-zero id.
 pub fn branch(batch: &mut Batch<'_>, child: HistoryIdentity) -> Result<(), Error> {
     let parent = read(batch)?.id;
     if child.id == 0 || child.id != parent {
@@ -30,8 +30,8 @@ pub fn branch(batch: &mut Batch<'_>, child: HistoryIdentity) -> Result<(), Error
     Ok(())
 }
 
-/// Gives the history its id when the first member starts after a bootstrap or a restore. That
-/// member's incarnation is the first random number that all members agree on.
+/// Assigns the history id when the first member starts after a bootstrap or restore. That member's
+/// incarnation is the first random number that all members agree on.
 pub fn member_started(
     batch: &mut Batch<'_>,
     before: &Members,
@@ -43,7 +43,7 @@ pub fn member_started(
                 HistoryIdentity { origin: Origin::Bootstrap.into(), ..none }
             }
             pending @ HistoryIdentity { id: 0, .. } => pending,
-            // An earlier release has restored it, or it was forced before its first start.
+            // Restored by an older release, or force-recovered before its first start.
             HistoryIdentity { id: parent, .. } => {
                 HistoryIdentity { origin: Origin::Restore.into(), parent, ..Default::default() }
             }
@@ -53,7 +53,7 @@ pub fn member_started(
     Ok(())
 }
 
-/// By what this cluster's lines in a backup are recognised.
+/// Returns the identity that marks this cluster's timelines in a backup.
 pub fn owner(rows: &dyn Rows) -> Result<BackupOwner, Error> {
     let incarnations = incarnations(&Members::read(rows)?).collect();
     Ok(BackupOwner { history: Some(read(rows)?), incarnations })

@@ -1,12 +1,12 @@
-//! How members and clusters get their ids: as in etcd, so that tools and people find the ids they
-//! know.
+//! Derivation of member and cluster ids. Identical to etcd's, so tools and operators see the ids
+//! they expect.
 
 use sha1::{Digest, Sha1};
 
 use base::types::{ClusterId, MemberId};
 
-/// Id of a member. `unix_secs` is when it is added to a running cluster; founding members have
-/// none, so that all of them compute the same ids.
+/// Derives a member id. `unix_secs` is the time the member is added to a running cluster. It is
+/// `None` for initial members, so that all of them compute the same ids.
 pub fn member_id(peer_urls: &[String], cluster_token: &str, unix_secs: Option<u64>) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
@@ -14,7 +14,7 @@ pub fn member_id(peer_urls: &[String], cluster_token: &str, unix_secs: Option<u6
     MemberId(hash(format!("{}{cluster_token}{secs}", urls.concat()).as_bytes()))
 }
 
-/// Id of a cluster that these members found.
+/// Derives the cluster id from the initial members.
 pub fn cluster_id(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
@@ -41,7 +41,7 @@ mod tests {
         assert_eq!(member_id(&peer_urls, token, unix_secs), MemberId(expected));
     }
 
-    /// The values of etcd's TestMemberTime.
+    /// Expected values are from etcd's TestMemberTime.
     #[test]
     fn member_ids_are_etcds() {
         let (one, two) = ("http://10.0.0.1:2379", "http://10.0.0.2:2379");
@@ -54,7 +54,7 @@ mod tests {
         check(&[two, one], "", None, 16552244735972308939);
     }
 
-    /// What etcd's documentation shows for `--name default` without further flags.
+    /// Expected values are from etcd's documentation, for `--name default` with no other flags.
     #[test]
     fn the_default_member_and_cluster_have_the_ids_that_people_know() {
         let member = member_id(&["http://localhost:2380".into()], "etcd-cluster", None);

@@ -1,12 +1,12 @@
-//! Which changes of the list are allowed. Checked when a change is applied; the edge may check too,
-//! to refuse early.
+//! Validation of membership changes. Runs at apply time; the API layer may also run it to reject a
+//! request early.
 
 use super::{Members, Rejection, Role, Row};
 use base::{proto::etcdserverpb::Member, types::MemberId};
 
 impl Members {
-    /// With `strict`, a voter is added only while enough of the voters have started to form a
-    /// quorum with it.
+    /// Validates adding `member`. With `strict`, a voter is added only if the started voters form a
+    /// quorum of the enlarged cluster.
     pub fn check_add(
         &self,
         member: &Member,
@@ -21,7 +21,7 @@ impl Members {
             return Err(Rejection::IdExists(id));
         }
         self.check_peer_urls(id, &member.peer_ur_ls)?;
-        // Learners that never become voters cost no quorum.
+        // Read-only learners never affect quorum, so they do not count towards the limit.
         let is_to_vote = |row: &&Row| self.role(MemberId(row.member.id)) != Role::Read;
         let learners = self.rows.iter().filter(|row| row.member.is_learner).filter(is_to_vote);
         if member.is_learner && learners.count() as u64 >= max_learners {
@@ -64,7 +64,7 @@ impl Members {
         Ok(row)
     }
 
-    /// Whether a member can start with this data directory and in this role.
+    /// Validates that a member may start with this incarnation and role.
     pub fn check_publish(
         &self,
         id: MemberId,
@@ -85,14 +85,14 @@ impl Members {
         }
     }
 
-    /// Whether the voters that have started are a quorum once another voter is added.
+    /// Returns whether the started voters still form a quorum after adding a voter.
     pub fn is_ready_to_add_voter(&self) -> bool {
         let (voters, started) = (self.voters().count(), self.started_voters(None));
-        // A restored cluster begins with one member: it must be able to grow.
+        // A restored cluster starts with one member and must be able to grow.
         (voters, started) == (1, 1) || started >= quorum(voters + 1)
     }
 
-    /// Whether the voters that have started are a quorum once this one is removed. Learners may
+    /// Returns whether the started voters still form a quorum after removing `id`. Learners can
     /// always be removed.
     pub fn is_ready_to_remove(&self, id: MemberId) -> bool {
         if self.get(id).is_some_and(|row| row.member.is_learner) {
@@ -102,8 +102,7 @@ impl Members {
         self.started_voters(Some(id)) >= quorum(voters)
     }
 
-    /// Whether the voters that have started are a quorum once a learner, which has started, is
-    /// promoted.
+    /// Returns whether the started voters form a quorum after promoting a started learner.
     pub fn is_ready_to_promote(&self) -> bool {
         self.started_voters(None) + 1 >= quorum(self.voters().count() + 1)
     }
@@ -112,7 +111,7 @@ impl Members {
         self.rows.iter().map(|row| &row.member).filter(|member| !member.is_learner)
     }
 
-    /// A member that has started has told the others its name.
+    /// Counts the voters that have started, that is, published a name.
     fn started_voters(&self, without: Option<MemberId>) -> usize {
         let counts = |voter: &&Member| {
             !voter.name.is_empty() && without.is_none_or(|without| voter.id != without.0)
@@ -139,8 +138,8 @@ mod tests {
     use super::*;
     use crate::membership::Labels;
 
-    /// A word for each member: `1` has started, `2?` has not, `3l` is a learner, `4x` was removed,
-    /// `5r` is only there to be read from, and `6w` is a witness.
+    /// Parses one member per word: `1` is started, `2?` unstarted, `3l` a learner, `4x` removed,
+    /// `5r` read-only and `6w` a witness.
     fn members(words: &str) -> Members {
         let mut members = Members::default();
         for word in words.split(' ') {
@@ -185,8 +184,7 @@ mod tests {
         assert_eq!(list.check_add(&new(5, "http://5", true), 1, false), Ok(()));
     }
 
-    /// The cases of etcd's TestIsReadyToAddVotingMember and TestIsReadyToRemoveVotingMember, in
-    /// short.
+    /// Condensed from etcd's TestIsReadyToAddVotingMember and TestIsReadyToRemoveVotingMember.
     #[test]
     fn changes_of_the_voters_leave_a_quorum_that_has_started() {
         let add = |list| members(list).is_ready_to_add_voter();
@@ -239,7 +237,7 @@ mod tests {
         assert_eq!([publish(2, Role::Read), publish(3, Role::Voter)], [Ok(()), Ok(())]);
     }
 
-    /// Only member 1 has published itself in these lists.
+    /// Only member 1 has published an incarnation in these lists.
     #[test]
     fn somebody_always_holds_what_is_written() {
         let publish =
@@ -254,6 +252,6 @@ mod tests {
         for (list, id) in [("1 2w", 1), ("1 2w 3l", 1), ("1 2? 3w", 1)] {
             assert_eq!(remove(list, id), Err(Rejection::NobodyHoldsKeys), "{list}");
         }
-        assert_eq!(remove("1 2?", 1), Ok(()), "as etcd has it without witnesses");
+        assert_eq!(remove("1 2?", 1), Ok(()), "must match etcd without witnesses");
     }
 }

@@ -1,4 +1,4 @@
-//! The replicated list of members.
+//! Storage of the replicated membership state.
 
 use prost::Message;
 
@@ -52,7 +52,7 @@ pub(super) fn read(rows: &dyn Rows) -> Result<Members, Error> {
 fn former(rows: &dyn Rows) -> Result<Vec<ClusterId>, Error> {
     let row = rows.get(Table::Meta, &MetaKey::FormerClusters.key())?.unwrap_or_default();
     let (ids, []) = row.as_chunks() else {
-        return Err(Table::Meta.corrupt("former ids of the cluster"));
+        return Err(Table::Meta.corrupt("former cluster ids"));
     };
     Ok(ids.iter().map(|id| ClusterId(u64::from_be_bytes(*id))).collect())
 }
@@ -60,28 +60,28 @@ fn former(rows: &dyn Rows) -> Result<Vec<ClusterId>, Error> {
 fn version(rows: &dyn Rows, key: MetaKey) -> Result<Option<Version>, Error> {
     let Some(row) = rows.get(Table::Meta, &key.key())? else { return Ok(None) };
     let version = str::from_utf8(&row).ok().and_then(Version::parse);
-    version.map(Some).ok_or_else(|| Table::Meta.corrupt("a version"))
+    version.map(Some).ok_or_else(|| Table::Meta.corrupt("version"))
 }
 
 fn timing(rows: &dyn Rows) -> Result<Option<Agreed>, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::Timing.key())? else { return Ok(None) };
     let agreed = Timing::decode(row.as_ref()).ok().and_then(|row| Agreed::from_wire(&row));
-    agreed.map(Some).ok_or_else(|| Table::Meta.corrupt("the timing of elections"))
+    agreed.map(Some).ok_or_else(|| Table::Meta.corrupt("election timing"))
 }
 
 fn format(rows: &dyn Rows) -> Result<Format, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::CommandFormat.key())? else {
         return Ok(Format::FIRST);
     };
-    let row = row.as_ref().try_into().map_err(|_| Table::Meta.corrupt("a format of commands"))?;
+    let row = row.as_ref().try_into().map_err(|_| Table::Meta.corrupt("command format"))?;
     Ok(Format(u16::from_be_bytes(row)))
 }
 
-/// The term that no header of this cluster falls below, and that elections start from; 0 unless
-/// the state was restored or adopted. Members that were restored separately have different ones.
+/// Returns the lower bound for response header terms and elections: 0 unless the state was restored
+/// or adopted. Separately restored members have different values.
 pub fn least_term(rows: &dyn Rows) -> Result<u64, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::LeastTerm.key())? else { return Ok(0) };
-    let row = row.as_ref().try_into().map_err(|_| Table::Meta.corrupt("the least term"))?;
+    let row = row.as_ref().try_into().map_err(|_| Table::Meta.corrupt("minimum term"))?;
     Ok(u64::from_be_bytes(row))
 }
 
@@ -114,7 +114,7 @@ pub fn put_cluster(batch: &mut Batch<'_>, id: ClusterId) {
     batch.put(Table::Meta, &MetaKey::ClusterId.key(), id.0.to_be_bytes().to_vec());
 }
 
-/// Gives the cluster another id; `members` holds the ids that it has had so far.
+/// Assigns a new cluster id, and appends the current id in `members` to the former ids.
 pub fn replace_cluster(batch: &mut Batch<'_>, members: &Members, id: ClusterId) {
     let former = members.former.iter().chain(&members.cluster);
     let row: Vec<u8> = former.flat_map(|former| former.0.to_be_bytes()).collect();
@@ -126,7 +126,7 @@ pub fn put(batch: &mut Batch<'_>, row: &Row) {
     batch.put(Table::Members, &member_key(MemberId(row.member.id)), encode(row));
 }
 
-/// Records where a member stands.
+/// Stores a member's labels.
 pub fn put_labels(batch: &mut Batch<'_>, id: MemberId, labels: &Labels) {
     match *labels == Labels::default() {
         true => batch.delete(Table::MemberLabels, &member_key(id)),
@@ -134,13 +134,13 @@ pub fn put_labels(batch: &mut Batch<'_>, id: MemberId, labels: &Labels) {
     }
 }
 
-/// Puts a removed member back on the list.
+/// Reinstates a removed member.
 pub fn readmit(batch: &mut Batch<'_>, row: &Row) {
     batch.delete(Table::RemovedMembers, &member_key(MemberId(row.member.id)));
     put(batch, row);
 }
 
-/// Takes a member off the list, for good.
+/// Moves a member to the table of removed members.
 pub fn remove(batch: &mut Batch<'_>, row: &Row) {
     let key = member_key(MemberId(row.member.id));
     batch.delete(Table::Members, &key);

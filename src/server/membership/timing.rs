@@ -1,56 +1,55 @@
-//! The timing of elections that members agree on: as long as the round trips between them demand,
-//! or as the operator wants it.
+//! Cluster-wide heartbeat interval and election timeout, derived from measured round-trip times
+//! (RTT) or set by the operator.
 //!
-//! A heartbeat interval of one round trip between the two voters that are farthest apart, and an
-//! election timeout of ten, are etcd's advice. Values change in steps, and shrink by only one at a
-//! time and after a while: each change costs a change of leader.
+//! etcd recommends a heartbeat interval of 1 RTT between the two most distant voters, and an
+//! election timeout of 10 RTTs. Every change costs a leader change, so values move in discrete
+//! steps, and decrease only one step at a time and after a delay.
 
 use std::time::Duration;
 
 use super::Rejection;
 use base::{proto::command as wire, types::Timing};
 
-/// Heartbeat intervals in milliseconds; an election timeout is ten of them. The first is etcd's
-/// default, the last the most that etcd allows.
+/// Heartbeat interval steps in milliseconds, from etcd's default to etcd's maximum. The election
+/// timeout is 10 intervals.
 const STEPS_MS: [u64; 7] = [100, 150, 250, 500, 1000, 2000, 5000];
 
 const HEARTBEATS_IN_ELECTION: u32 = 10;
 
-/// The timing if nothing is set or measured: etcd's defaults.
+/// etcd's defaults, used when nothing is configured or measured.
 pub const TIMING_DEFAULT: Timing =
     Timing { heartbeat: Duration::from_millis(100), election: Duration::from_secs(1) };
 
-/// How long round trips must stay shorter before the timing is shortened.
+/// How long the RTT must stay lower before the timing is decreased.
 const CALM: Duration = Duration::from_mins(10);
 
 /// etcd's bounds.
 const HEARTBEATS_IN_ELECTION_MIN: u32 = 5;
 const ELECTION_MAX: Duration = Duration::from_secs(50);
 
-/// What members have agreed on.
+/// The replicated election timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
-    /// Counts the decisions, from 1: of two that follow the same one, only one counts.
+    /// Sequence number, starting at 1. Of two concurrent updates, only the first applies.
     pub version: u64,
     pub timing: Timing,
 }
 
-/// What one voter needs or wants.
+/// A voter's input to the timing decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opinion {
-    /// The timing that is set for this voter; `None` if it goes by what is measured.
+    /// The voter's configured timing; `None` if it uses the measured RTT.
     pub wanted: Option<Timing>,
-    /// The round trip to the voter that is farthest from it, if known.
+    /// RTT to its most distant voter, if known.
     pub round_trip: Option<Duration>,
 }
 
-/// How the timing should change.
+/// The recommended timing change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Not at all.
     Stay,
     Longer(Timing),
-    /// Once the verdict has been the same for this long.
+    /// Takes effect once the recommendation has been stable for the given duration.
     Shorter(Timing, Duration),
 }
 
@@ -64,7 +63,7 @@ impl Agreed {
         }
     }
 
-    /// `None` for values that no member could use.
+    /// Returns `None` if the values are out of bounds.
     pub fn from_wire(message: &wire::Timing) -> Option<Agreed> {
         let heartbeat = Duration::from_millis(message.heartbeat_ms);
         let election = Duration::from_millis(message.election_ms);
@@ -75,18 +74,18 @@ impl Agreed {
     }
 
     /// # Errors
-    /// Another decision has been made since.
+    /// Fails if `current` has the same or a later version.
     pub fn check_follows(self, before: Option<Agreed>) -> Result<(), Rejection> {
-        // Not just the next version: a member that has missed a decision takes the one after it.
+        // Gaps are allowed, so that a member that missed an update accepts the next.
         let is_newer = self.version > before.map_or(0, |before| before.version);
         if is_newer { Ok(()) } else { Err(Rejection::TimingChanged) }
     }
 }
 
-/// Compares the timing in force with what the voters say; `None` for one that does not answer.
+/// Recommends a change to the `current` timing. A `None` report is an unresponsive voter.
 ///
-/// The longest timing that any voter needs or wants counts, whichever leads: if members' flags
-/// differ, the timing must not change with every leader.
+/// The longest timing that any voter requires wins, regardless of the leader, so that differing
+/// flags do not change the timing on every leader change.
 pub fn judge(now: Timing, opinions: &[Option<Opinion>]) -> Verdict {
     let known = || opinions.iter().flatten();
     let round_trip = known().filter_map(|opinion| opinion.round_trip).max();
@@ -96,7 +95,7 @@ pub fn judge(now: Timing, opinions: &[Option<Opinion>]) -> Verdict {
     if length(wanted) > length(now) {
         return Verdict::Longer(wanted);
     }
-    // A voter that does not answer may be the one that needs it.
+    // An unresponsive voter may be the one that requires the current timing.
     if length(wanted) == length(now) || opinions.iter().any(Option::is_none) {
         return Verdict::Stay;
     }
@@ -104,7 +103,7 @@ pub fn judge(now: Timing, opinions: &[Option<Opinion>]) -> Verdict {
     Verdict::Shorter(at_most_one_step(now, wanted), if is_measured { CALM } else { Duration::ZERO })
 }
 
-/// The timing for voters that are this far apart: the current one, if it fits.
+/// Returns the timing for `rtt`, preferring the current timing if it fits.
 fn fitting(now: Timing, round_trip: Duration) -> Timing {
     let fits = |heartbeat: Duration| round_trip <= heartbeat;
     let with_room = |heartbeat: Duration| round_trip * 5 / 4 <= heartbeat;
@@ -122,8 +121,8 @@ fn fitting(now: Timing, round_trip: Duration) -> Timing {
     }
 }
 
-/// While the leader still has the longer values, its heartbeats must come often enough for members
-/// that have the shorter ones.
+/// Limits a decrease, so that a leader still on the old values sends heartbeats often enough for
+/// members already on the new ones.
 fn at_most_one_step(now: Timing, wanted: Timing) -> Timing {
     Timing {
         heartbeat: wanted.heartbeat.max(now.heartbeat * 2 / 5),
@@ -144,8 +143,8 @@ mod tests {
         Timing { heartbeat, election: heartbeat * 10 }
     }
 
-    /// Voters by words: `20` has measured this many milliseconds, `=250` wants that heartbeat
-    /// interval, `-` has measured nothing, `?` does not answer.
+    /// One voter per word: `20` measured an RTT of 20 ms, `=250` has that heartbeat interval
+    /// configured, `-` has no measurement, `?` is unresponsive.
     #[track_caller]
     fn check(now_ms: u64, voters: &str, expected: Verdict) {
         let opinion = |word: &str| match word.strip_prefix('=') {

@@ -1,26 +1,26 @@
-//! Which version a cluster speaks, and how it goes back to an earlier one: etcd's rules.
+//! Cluster version and downgrade rules, as in etcd.
 
 use super::Rejection;
 use base::types::Version;
 
-/// What the members have agreed on.
+/// The replicated version state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Versions {
-    /// `None` until the first leader has decided it.
+    /// `None` until the first leader sets it.
     pub cluster: Option<Version>,
-    /// The version that the cluster is to go back to, while a downgrade is under way.
+    /// The target version of a downgrade in progress.
     pub downgrade: Option<Version>,
 }
 
 impl Versions {
-    /// The oldest etcd that can read what this member stores, which follows the cluster's version;
-    /// `None` until a real one is decided.
+    /// Returns the storage version: the oldest etcd that can read this member's data. It tracks the
+    /// cluster version, and is `None` until that is more than the initial placeholder.
     pub fn storage(self) -> Option<Version> {
         self.cluster.filter(|version| *version != Version::OLDEST)
     }
 
-    /// The cluster version that should be set now, if it should change. `servers` is the lowest
-    /// version of all members, `None` while any member's is unknown.
+    /// Returns the new cluster version, if it should change. `servers` is the lowest server
+    /// version, or `None` if any member's version is unknown.
     pub fn decide(self, servers: Option<Version>) -> Option<Version> {
         let Some(cluster) = self.cluster else { return Some(servers.unwrap_or(Version::OLDEST)) };
         let servers = servers?;
@@ -32,12 +32,13 @@ impl Versions {
         }
     }
 
-    /// Whether the downgrade is complete: all members are of the target's version.
+    /// Returns whether all members run the downgrade's target version.
     pub fn is_downgraded(self, mut servers: impl Iterator<Item = Option<Version>>) -> bool {
         self.downgrade.is_some_and(|target| servers.all(|version| version == Some(target)))
     }
 
-    /// A new cluster version follows a certain one; of two decisions only one counts.
+    /// Checks that the cluster version is still `from`, so that only one of two concurrent updates
+    /// applies.
     pub fn check_set(self, from: Option<Version>) -> Result<(), Rejection> {
         if self.cluster == from { Ok(()) } else { Err(Rejection::VersionChanged) }
     }
@@ -70,8 +71,8 @@ mod tests {
         Versions { cluster: version(cluster), downgrade: version(downgrade) }
     }
 
-    /// Cluster version, target of a downgrade, lowest version of the servers; then the decision.
-    /// `-` is none.
+    /// `spec` is the cluster version, the downgrade target and the lowest server version; `-` means
+    /// none.
     #[track_caller]
     fn check(words: &str, decided: &str) {
         let [cluster, downgrade, servers] = words.split(' ').collect::<Vec<_>>()[..] else {

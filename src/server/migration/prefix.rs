@@ -1,4 +1,4 @@
-//! Which side keeps the keys of a request, where only those with a prefix are moved.
+//! Determines which cluster owns the keys of a request when only a prefix is migrated.
 
 use bytes::Bytes;
 
@@ -14,24 +14,24 @@ use base::{
     types::KeyRange,
 };
 
-/// Where keys are kept.
+/// The cluster that owns a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// In this cluster: they have the prefix, or there is none.
+    /// This cluster: the key has the migrated prefix, or no prefix is set.
     Here,
-    /// At the source alone.
+    /// Only the source cluster.
     There,
 }
 
-/// A request that may name keys.
+/// A request that may access keys.
 pub trait NamesKeys {
-    /// Gives `visit` each key, with the end of its range as the wire has it.
+    /// Calls `visit` with each `key` and `range_end`, in wire form.
     fn each_range(&self, visit: &mut dyn FnMut(&Bytes, &Bytes));
 
-    /// [`Side::Here`] for a request without keys.
+    /// Returns the owner of the request's keys, or [`Side::Local`] if it has none.
     ///
     /// # Errors
-    /// It names keys of both sides.
+    /// Fails if the request has keys on both sides.
     fn side(&self, prefix: &str) -> Result<Side, Rejection> {
         if prefix.is_empty() {
             return Ok(Side::Here);
@@ -56,7 +56,7 @@ pub trait NamesKeys {
     }
 
     /// # Errors
-    /// It names a key that this cluster does not keep.
+    /// Fails if the request has a key that this cluster does not own.
     fn check_here(&self, prefix: &str) -> Result<(), Rejection> {
         match self.side(prefix)? {
             Side::Here => Ok(()),
@@ -65,11 +65,11 @@ pub trait NamesKeys {
     }
 }
 
-/// The first key with a prefix that is not empty, and the first behind all those.
+/// Returns the half-open key range of a non-empty prefix.
 pub fn bounds(prefix: &str) -> (Bytes, Bytes) {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
-        // No byte of UTF-8 is 0xFF.
+        // Cannot overflow: UTF-8 never contains 0xFF.
         *last += 1;
     }
     (Bytes::copy_from_slice(prefix.as_bytes()), end.into())

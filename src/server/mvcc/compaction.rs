@@ -1,24 +1,24 @@
-//! Removes what lies below the compaction floor, a little at a time.
+//! Incremental physical removal of versions below the compact revision.
 //!
-//! Each member does this at its own pace, so nothing that a client can see may depend on how far it
-//! has got. A round works towards the floor that it found at its start:
+//! Each member compacts at its own pace, so nothing client-visible may depend on its progress. A
+//! round targets the compact revision that was current when the round started:
 //!
 //! ```text
-//! floor 8, keys a and b:   a: 2 5 9   b: 3 6x       (x: tombstone)
-//! removed:                 a: 2       b: 3 6x
+//! compact revision 8:   a: 2 5 9   b: 3 6x       (x: tombstone)
+//! removed:              a: 2       b: 3 6x
 //! ```
 //!
-//! The newest version of each key at or below the floor stays, unless it is a tombstone below the
-//! floor. A tombstone exactly at the floor stays until the next round: a watch that opens there
-//! must see it.
+//! The latest version of each key at or below the compact revision is kept, unless it is a
+//! tombstone below it. A tombstone exactly at the compact revision is kept until the next round,
+//! because a watch starting there must see it.
 //!
-//! A round passes through the two tables one after the other, each in its own order: searching for
-//! each revision's key would cost more than writing it did. First the [`sweep`] removes the
-//! replaced versions from the index and notes the others, then the revisions go that it has not
-//! noted. Only the second pass stores how far it is; after a restart the sweep is made again.
+//! A round scans the two tables in turn, each in its own key order, because looking up the key of
+//! every revision would cost more than the original write. The first pass, [`sweep`], deletes
+//! superseded versions from the index and collects the surviving revisions. The second pass deletes
+//! all other revisions. Only the second pass persists its progress; a restart repeats the sweep.
 //!
-//! In between, a revision may lack its version, but its key always has one up to the floor. Earlier
-//! releases rely on no more than that when they take over a round.
+//! Between the passes a revision may have no index row, but its key always has one at or below the
+//! compact revision. Older releases rely only on this when they resume a round.
 
 mod sweep;
 
@@ -30,37 +30,38 @@ use crate::storage::{
 use base::types::{Revision, SubRevision};
 use sweep::Sweep;
 
-/// Rows that are removed with one write. The apply thread waits for each write to end.
+/// Rows deleted per write batch. Each write blocks the apply thread until it completes.
 const ROWS_PER_WRITE: usize = 200;
 
-/// Rows of the index that count as one revision of a step: they have no values, and many stay.
+/// Index rows that count as one revision of a step's budget: they hold no values, and many are
+/// kept.
 const SWEPT_PER_REVISION: usize = 8;
 
-/// What a step did.
+/// The result of a compaction step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// There is more to do.
+    /// More steps are needed.
     pub more: bool,
-    /// Versions that were removed.
+    /// Number of versions removed.
     pub removed: u64,
 }
 
-/// Removes what is compacted from a store. A new one goes on where any other has stopped. Steps
-/// must not run at the same time as each other, but may run alongside anything else.
+/// Physically removes compacted versions. A new compactor resumes from the persisted progress.
+/// Steps must not run concurrently with each other, but may overlap any other operation.
 #[derive(Default)]
 pub struct Compactor {
     sweep: Option<Sweep>,
 }
 
-/// Removes all that is below the store's floor, and returns how many versions that were.
+/// Runs compaction to completion and returns the number of versions removed.
 pub fn finish(storage: &Storage) -> Result<u64, Error> {
     let Some(floor) = Head::read(&storage.snapshot())?.floor else { return Ok(0) };
     Ok(Compactor::default().step(storage, floor, usize::MAX)?.removed)
 }
 
 impl Compactor {
-    /// Goes on with the current round, or begins the next one, towards a floor that the store has
-    /// or has had. Does about the work of removing this many revisions.
+    /// Continues the current round, or starts the next, towards `target`: a current or former
+    /// compact revision of the store. Does roughly the work of removing `revisions` revisions.
     pub fn step(
         &mut self,
         storage: &Storage,
@@ -76,14 +77,14 @@ impl Compactor {
         Ok(step)
     }
 
-    /// As [`Compactor::step`], with a single write.
+    /// Like [`Compactor::step`], limited to a single write batch.
     fn write(
         &mut self,
         snapshot: &Snapshot,
         floor: Revision,
         revisions: usize,
     ) -> Result<Step, Error> {
-        // Put back only after the write: it must not be ahead of the store.
+        // Restored only after a successful write, so that it is never ahead of the store.
         let sweep = self.sweep.take();
         let Some(mut round) = begin(snapshot, floor)? else {
             return Ok(Step { more: false, removed: 0 });
@@ -102,12 +103,12 @@ impl Compactor {
     }
 }
 
-/// Whether everything below this floor has been removed.
+/// Returns whether physical compaction up to `target` is complete.
 pub(super) fn is_done(rows: &dyn Rows, floor: Revision) -> Result<bool, Error> {
     Ok(begin(rows, floor)?.is_none())
 }
 
-/// Records that nothing is left below the floor, for a store that was filled that way.
+/// Marks compaction up to `target` as complete, for a store loaded with already compacted data.
 pub(super) fn put_done(batch: &mut Batch<'_>, floor: Revision) {
     if floor < Revision::EMPTY_STORE {
         return;
@@ -117,7 +118,7 @@ pub(super) fn put_done(batch: &mut Batch<'_>, floor: Revision) {
     batch.put(Table::Meta, &MetaKey::Compaction.key(), round.encode());
 }
 
-/// The round to continue; `None` if everything below the floor has been removed.
+/// Returns the round to run, or `None` if compaction up to `target` is complete.
 fn begin(rows: &dyn Rows, floor: Revision) -> Result<Option<CompactionRow>, Error> {
     let round = match rows.get(Table::Meta, &MetaKey::Compaction.key())? {
         Some(row) => {
@@ -134,13 +135,13 @@ fn begin(rows: &dyn Rows, floor: Revision) -> Result<Option<CompactionRow>, Erro
     }
 }
 
-/// Starts at the floor of the previous round, which left tombstones there.
+/// Starts a round at the previous round's target, where tombstones may remain.
 fn next_round(done: Revision, target: Revision) -> CompactionRow {
     CompactionRow { done, target, next: SubRevision { main: done, sub: 0 } }
 }
 
-/// The second pass: looks at the round's next revisions, and returns how many were removed. `kept`
-/// are those that the sweep has left in the index.
+/// Runs part of the second pass and returns the number of revisions removed. `kept` lists the
+/// revisions that the sweep left in the index.
 fn remove(
     snapshot: &Snapshot,
     batch: &mut Batch<'_>,
@@ -170,7 +171,8 @@ fn remove(
         }
         cursor.step()?;
     }
-    // After one that is missing none has been recognised, so this batch must not be written.
+    // A missing revision stops all later entries of `kept` from matching, so this batch must not be
+    // written.
     match kept.next_if(|at| **at < round.next) {
         Some(at) => Err(Table::Revisions.corrupt(format!("{at:?} is missing"))),
         None => Ok(removed),

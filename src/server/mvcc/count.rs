@@ -1,4 +1,4 @@
-//! Counting the keys of a range: what the census does not know is walked, and told to it.
+//! Counts the keys in a range. Parts missing from the key count cache are scanned and then cached.
 
 use bytes::Bytes;
 
@@ -6,7 +6,7 @@ use super::index::Live;
 use crate::storage::{Census, Error, Fences, Part, Rows};
 use base::types::{KeyRange, Revision};
 
-/// How many keys a range had at revision `at`; `head` is the newest revision of `rows`.
+/// Returns the number of keys in `range` at `rev`. `head` is the current revision of `rows`.
 pub(super) fn count(
     rows: &dyn Rows,
     range: &KeyRange,
@@ -25,7 +25,7 @@ pub(super) fn count(
     Ok(plan.known + walked.sum::<Result<i64, Error>>()?)
 }
 
-/// Counts a part by walking it, and sets a fence after every `spacing` keys.
+/// Counts `part` by scanning it, and records a boundary every `spacing` keys.
 fn survey(
     rows: &dyn Rows,
     census: &Census,
@@ -34,7 +34,7 @@ fn survey(
     spacing: i64,
 ) -> Result<i64, Error> {
     let (mut live, mut found) = (Live::over(rows, &part.range, at)?, Fences::spaced(spacing));
-    // The start may be part of a request, all of which would stay in memory with it.
+    // Copy the start key: it may be a slice of a request and would pin the whole buffer.
     let (mut fence, mut before_fence, mut keys) =
         (Bytes::copy_from_slice(part.range.start()), 0, 0);
     while live.step()?.is_some() {
@@ -46,7 +46,7 @@ fn survey(
         }
         keys += 1;
     }
-    // Each page of a list starts between two fences, and is not worth new ones.
+    // Every page of a list starts between two boundaries, which does not justify new ones.
     if part.is_fenced || keys > 2 * spacing {
         found.push(fence, keys - before_fence);
         census.learn(&part.range, at, found);

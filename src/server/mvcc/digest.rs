@@ -1,5 +1,6 @@
-//! Sums by the kind of key, which members compare: of changes, or of all keys at a revision. Like
-//! HashKV they don't depend on how far a member has removed what is compacted.
+//! Digests per key kind, for consistency checks between members. They cover either a range of
+//! revisions or all keys at one revision. Like HashKV, they do not depend on the progress of
+//! physical compaction.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +14,18 @@ use base::{
     types::{KINDS_MAX, Revision, SubRevision, kind_of},
 };
 
-/// Keys whose values are read together, in the order in which they are stored. Their revisions take
-/// 8 MiB. In key order, each value would cost a file block.
+/// Number of keys whose values are read together in storage order; their revisions take 8 MiB.
+/// Reading in key order would cost one block read per value.
 const BATCH_KEYS: usize = 1 << 19;
 
 #[derive(Default)]
 struct Sums(BTreeMap<Bytes, KindSum>);
 
 impl View {
-    /// Of the changes after one revision up to another, as they are stored.
+    /// Digests the stored changes with revisions in `(after, upto]`.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if some may be gone.
+    /// Returns [`Error::Compacted`] if any of them may have been compacted.
     pub fn digest_of_changes(&self, after: i64, upto: i64) -> Result<Vec<KindSum>, Error> {
         let after = Revision::from_wire(after).unwrap_or(Revision::BEFORE_ALL);
         if let Some(floor) = self.floor().filter(|floor| *floor > after) {
@@ -44,10 +45,10 @@ impl View {
         Ok(sums.list())
     }
 
-    /// Of the keys that exist at a revision. Reads all their values.
+    /// Digests the keys that are live at `revision`. Reads all their values.
     ///
     /// # Errors
-    /// The revision can't be read.
+    /// Fails if the revision is not readable.
     pub fn digest_of_keys(&self, revision: i64) -> Result<Vec<KindSum>, Error> {
         self.digest_in_batches(revision, BATCH_KEYS)
     }
@@ -59,7 +60,7 @@ impl View {
             while batch.len() < batch_keys
                 && let Some(version) = live.step()?
             {
-                // Members of all releases must list the same kinds: the first in key order.
+                // All releases must report the same kinds: the first ones in key order.
                 sums.update(&live.key()?, |_| ());
                 batch.push(version.at);
             }
@@ -88,7 +89,7 @@ impl Sums {
         });
     }
 
-    /// Changes the sum that a key counts in, which is created if necessary.
+    /// Updates the sum for the kind of `key`, creating it if necessary.
     fn update(&mut self, key: &[u8], change: impl FnOnce(&mut KindSum)) {
         let kind = Some(kind_of(key))
             .filter(|kind| self.0.len() < KINDS_MAX || self.0.contains_key(*kind));

@@ -1,6 +1,6 @@
-//! HashKV, bit for bit as etcd computes it once its own compaction has finished.
+//! HashKV, bit-identical to what etcd computes once its compaction has finished.
 //!
-//! The result never depends on how far this member has removed compacted revisions.
+//! The result never depends on the progress of this member's physical compaction.
 
 use super::{Error, HashKv, Head, history, index::Live, transfer::etcd_key};
 use crate::storage::{
@@ -9,7 +9,7 @@ use crate::storage::{
 };
 use base::types::{Revision, SubRevision};
 
-/// etcd hashes the name of its bucket first.
+/// etcd hashes the bucket name first.
 const BUCKET: &[u8] = b"key";
 
 pub(super) fn hash_kv(snapshot: &Snapshot, head: Head, revision: i64) -> Result<HashKv, Error> {
@@ -20,27 +20,26 @@ pub(super) fn hash_kv(snapshot: &Snapshot, head: Head, revision: i64) -> Result<
     hash_at(snapshot, head.floor, head.readable(revision)?, false)
 }
 
-/// The hash that a compaction at this revision leaves, if the store was previously compacted at
-/// `floor`.
+/// Returns the hash recorded by a compaction at `rev`, given the previous compact revision.
 pub(super) fn hash_before(
     snapshot: &Snapshot,
     floor: Option<Revision>,
     at: Revision,
 ) -> Result<HashKv, Error> {
-    // A compaction also counts the deletions at its own revision as current.
+    // etcd's compaction also treats tombstones at its own revision as live.
     let deletes = deletes_at(snapshot, at)?;
     hash_at(snapshot, floor, at, deletes)
 }
 
-/// The hash of a store with the same history and another floor; `None` unless this one has all that
-/// the other has up to the revision.
+/// Returns the hash of a store with the same history but compact revision `compacted`, or `None` if
+/// this store lacks data that such a store has up to `revision`.
 pub(super) fn hash_as_if(
     snapshot: &Snapshot,
     head: Head,
     floor: Option<Revision>,
     revision: i64,
 ) -> Result<Option<u32>, Error> {
-    // Nothing is below a floor of 0.
+    // A compaction at revision 0 removes nothing.
     let has_all = head.floor.filter(|ours| *ours > Revision::BEFORE_ALL) <= floor;
     match head.readable(revision) {
         Ok(at) if has_all && floor <= Some(at) => {
@@ -50,8 +49,8 @@ pub(super) fn hash_as_if(
     }
 }
 
-/// The same at an existing revision. `deletes`: whether keys were deleted at it, if etcd counts
-/// them as current.
+/// Hashes the store at the existing revision `rev`. `deletes` is set if `rev` has tombstones that
+/// etcd treats as live.
 fn hash_at(
     snapshot: &Snapshot,
     floor: Option<Revision>,
@@ -66,10 +65,10 @@ fn hash_at(
     Ok(HashKv { hash, compact_revision: floor, hash_revision: at.get() })
 }
 
-/// The versions at or below the floor that are hashed, in order: those that are current at `at`.
+/// Returns the sorted revisions at or below `compacted` that are hashed: those live at `rev`.
 ///
-/// If nothing is current at `at`, etcd hashes whatever its compaction has left: what was current at
-/// the floor.
+/// If no key is live at `rev`, etcd hashes everything its compaction kept, that is, the versions
+/// live at `compacted`.
 fn kept_below(
     snapshot: &Snapshot,
     floor: Revision,
@@ -84,7 +83,8 @@ fn kept_below(
     Ok(kept)
 }
 
-/// Versions at or below the floor that are current at `at`, and whether any key exists then.
+/// Returns the revisions at or below `compacted` that are live at `rev`, and whether any key is
+/// live at `rev`.
 fn current(
     snapshot: &Snapshot,
     floor: Revision,
@@ -101,7 +101,7 @@ fn current(
     Ok((kept, any))
 }
 
-/// Whether a key was deleted at this revision.
+/// Returns whether revision `rev` deleted a key.
 fn deletes_at(snapshot: &Snapshot, at: Revision) -> Result<bool, storage::Error> {
     let end = tables::revision_key(SubRevision { main: at.next(), sub: 0 });
     let mut cursor = snapshot.cursor_to(Table::Revisions, End::Before(&end));

@@ -1,4 +1,4 @@
-//! The revisions between which the key space can be read.
+//! The range of readable revisions.
 
 use super::Error;
 use crate::storage::{
@@ -7,11 +7,11 @@ use crate::storage::{
 };
 use base::types::Revision;
 
-/// The newest revision and the compaction floor.
+/// The current revision and the compact revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub revision: Revision,
-    /// The oldest revision that can be read; `None` if nothing was ever compacted.
+    /// The oldest readable revision; `None` if never compacted.
     pub floor: Option<Revision>,
 }
 
@@ -32,7 +32,7 @@ impl Head {
         batch.put(Table::Meta, &MetaKey::Head.key(), row.encode());
     }
 
-    /// The revision that a read asks for; zero and negative numbers stand for the newest.
+    /// Resolves and validates a requested revision. Zero or negative means the current revision.
     pub fn readable(&self, revision: i64) -> Result<Revision, Error> {
         let Some(revision) = Revision::from_wire(revision) else { return Ok(self.revision) };
         if revision > self.revision {
@@ -44,9 +44,9 @@ impl Head {
         }
     }
 
-    /// The compaction floor that `revision` stands for, if it is allowed.
+    /// Validates a compaction request and returns the new compact revision.
     pub fn check_compact(&self, revision: i64) -> Result<Revision, Error> {
-        // etcd's number for "never compacted" is -1, so an untouched store can be compacted at 0.
+        // etcd represents "never compacted" as -1, so a fresh store can be compacted at 0.
         let floor = self.floor.map_or(-1, Revision::get);
         if revision <= floor {
             return Err(Error::Compacted(self.floor.unwrap_or(Revision::EMPTY_STORE)));

@@ -1,4 +1,4 @@
-//! What happened, revision by revision, and how a change is stored.
+//! The revisions table: row encoding, and scans of the event history.
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,7 +17,7 @@ use base::{
 const PUT: u8 = b'p';
 const TOMBSTONE: u8 = b't';
 
-/// Versions of one key, and their bytes, at which a page of them ends.
+/// Page limits, by count and by size, when listing the versions of one key.
 const VERSIONS_MAX: usize = 50;
 const VERSIONS_BYTES: usize = 4 << 20;
 
@@ -43,13 +43,13 @@ fn encode(kind: u8, kv: &KeyValue) -> Vec<u8> {
     row
 }
 
-/// A row for an encoded message.
+/// Builds a row from an already encoded `KeyValue`.
 pub(super) fn encoded(tombstone: bool, message: &[u8]) -> Vec<u8> {
     let kind = if tombstone { TOMBSTONE } else { PUT };
     [&[kind], message].concat()
 }
 
-/// Whether a row is a tombstone, and the message as it is stored.
+/// Splits a row into its tombstone flag and the encoded `KeyValue`.
 pub(super) fn split(row: &[u8]) -> Result<(bool, &[u8]), storage::Error> {
     match row.split_first() {
         Some((&PUT, kv)) => Ok((false, kv)),
@@ -65,7 +65,7 @@ pub(super) fn decode(row: Bytes) -> Result<Stored, storage::Error> {
     Ok(Stored { tombstone, kv })
 }
 
-/// The key that a row is about.
+/// Extracts the user key from a row.
 pub(super) fn key(row: &[u8]) -> Result<Bytes, storage::Error> {
     match leading_key(split(row)?.1) {
         Some(key) => Ok(Bytes::copy_from_slice(key)),
@@ -106,7 +106,7 @@ pub fn history(
     cursor.seek(&tables::revision_key(SubRevision { main: from, sub: 0 }))?;
     while let Some((key, row)) = cursor.row() {
         let at = parse_key(key)?;
-        // Later rows are of a copy that is not finished.
+        // Rows beyond the head belong to an unfinished migration copy.
         if at.main > head.revision {
             break;
         }
@@ -115,7 +115,7 @@ pub fn history(
         }
         newest = at.main;
         bytes += key.len() + row.len();
-        // Whose rows are passed over does not matter: the reader pays.
+        // Scanned rows are charged to the reader, regardless of which tenant owns the key.
         metering::note(&[], Work::row(row.len()));
         if let Some(event) = event_in(ranges, at.main, row)? {
             match changes.last_mut() {
@@ -145,7 +145,7 @@ pub(super) fn versions(
     {
         let kv = match Version::new(main, row) {
             Some(version) => version.read(rows)?,
-            // Other members may have removed it already.
+            // Other members may already have compacted this tombstone.
             None if Some(main) < head.floor => break,
             None => KeyValue { key: key.clone(), mod_revision: main.get(), ..KeyValue::default() },
         };
@@ -155,7 +155,7 @@ pub(super) fn versions(
     Ok(found)
 }
 
-/// The event in a row, if its key is in one of the ranges.
+/// Decodes the row into an event if its key is in one of `ranges`.
 fn event_in(
     ranges: &[KeyRange],
     main: Revision,
@@ -174,7 +174,8 @@ fn event_in(
     Ok(Some(if tombstone { delete_event(kv.key, main) } else { put_event(kv) }))
 }
 
-/// The key of an encoded `KeyValue`, without decoding the rest: we write it as the first field.
+/// Extracts the key of an encoded `KeyValue` without a full decode. The key is always encoded as
+/// the first field.
 pub(super) fn leading_key(mut message: &[u8]) -> Option<&[u8]> {
     const KEY_FIELD: u8 = 1 << 3 | 2;
     message = message.strip_prefix(&[KEY_FIELD])?;

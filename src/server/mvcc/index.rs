@@ -1,7 +1,8 @@
-//! Which version of a key was current at a revision. No other module knows how that is found.
+//! The key index: maps a key and a revision to the version live at that revision. The lookup method
+//! is private to this module.
 //!
-//! A key's versions are next to each other, newest first, so the version at a revision is one seek
-//! away. A key changes at most once per main revision: writers have checked that.
+//! The versions of a key are adjacent, newest first, so a lookup is a single seek. Writers
+//! guarantee that a key changes at most once per main revision.
 
 use bytes::Bytes;
 
@@ -16,13 +17,13 @@ use base::{
     types::{KeyRange, LeaseId, Revision, SubRevision},
 };
 
-/// Rows to step over before trying a seek: a seek costs about as much as this many steps.
+/// Iterator steps to try before falling back to a seek, which costs about this many steps.
 const NEAR: usize = 8;
 
-/// Rows that two changes may be apart to count as neighbours in the table of revisions.
+/// Maximum distance at which two rows of the revisions table count as neighbours.
 const NEAR_CHANGES: i64 = 6;
 
-/// A version of a key that is not a tombstone, without its value.
+/// Metadata of a non-tombstone version of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
     pub at: SubRevision,
@@ -42,12 +43,12 @@ impl Version {
         }
     }
 
-    /// The version with its key and value.
+    /// Reads the full key-value pair.
     pub fn read(&self, rows: &dyn Rows) -> Result<KeyValue, Error> {
         decode_change(self.at, rows.get(Table::Revisions, &tables::revision_key(self.at))?)
     }
 
-    /// The version as a keys-only range shows it, from the index alone: without its value.
+    /// Builds the result for a keys-only Range from the index alone.
     pub fn key_only(&self, key: Bytes) -> KeyValue {
         KeyValue {
             key,
@@ -60,17 +61,17 @@ impl Version {
     }
 }
 
-/// The keys and values that these changes have put, in the same order.
+/// Reads the key-value pairs written at `revs`, in the order given.
 pub fn read_all(
     changes: &[SubRevision],
     rows: &dyn Rows,
     caching: Caching,
 ) -> Result<Vec<KeyValue>, Error> {
-    Ok(read_within(changes, rows, caching, usize::MAX)?.expect("no memory holds more"))
+    Ok(read_within(changes, rows, caching, usize::MAX)?.expect("size limit is unreachable"))
 }
 
-/// The same, or `None` as soon as more than `bytes_max` have been read and more is to come. A
-/// single change is always read.
+/// Like [`read_all`], but returns `None` once more than `max_bytes` have been read and rows remain.
+/// A single revision always succeeds.
 pub(super) fn read_within(
     changes: &[SubRevision],
     rows: &dyn Rows,
@@ -101,8 +102,8 @@ pub(super) fn read_within(
     Ok(Some(kvs))
 }
 
-/// Reads changes that are sorted by revision, one at a time and without filling the cache. One
-/// iterator serves them all, so each file block is read once.
+/// Lazily reads sorted revisions without filling the block cache. Uses one iterator, so each block
+/// is read once.
 pub(super) fn read_sorted(
     changes: &[SubRevision],
     rows: &dyn Rows,
@@ -115,7 +116,7 @@ pub(super) fn read_sorted(
     })
 }
 
-/// A guess at how far two changes are apart: a transaction has a row for each of its keys.
+/// Estimates the number of rows between two revisions. A transaction has one row per key.
 fn rows_apart(earlier: SubRevision, later: SubRevision) -> i64 {
     match later.main.get() - earlier.main.get() {
         0 => later.sub - earlier.sub,
@@ -130,12 +131,12 @@ fn decode_change(at: SubRevision, row: Option<Bytes>) -> Result<KeyValue, Error>
     Ok(kv)
 }
 
-/// The version of a key that was current at a revision; `None` if the key did not exist.
+/// Returns the version of `key` live at `rev`, or `None` if the key did not exist.
 pub fn live(rows: &dyn Rows, key: &[u8], at: Revision) -> Result<Option<Version>, Error> {
     Ok(newest(rows, key, at)?.and_then(|(main, row)| Version::new(main, row)))
 }
 
-/// The newest version of a key at or before a revision, tombstones included.
+/// Returns the latest version of `key` at or before `rev`, including tombstones.
 pub(super) fn newest(
     rows: &dyn Rows,
     key: &[u8],
@@ -147,7 +148,7 @@ pub(super) fn newest(
     Ok(Some((main, decode(&row)?)))
 }
 
-/// Keys of a range that exist at one revision, in order.
+/// Iterates in key order over the keys of a range that are live at one revision.
 pub struct Live<'a>(Source<'a>);
 
 enum Source<'a> {
@@ -156,7 +157,7 @@ enum Source<'a> {
 }
 
 struct Walk<'a> {
-    /// Ends with the range.
+    /// Bounded by the end of the range.
     cursor: Cursor<'a>,
     at: Revision,
     /// The last key found, escaped.
@@ -180,14 +181,15 @@ impl<'a> Live<'a> {
         Ok(Live(Source::Many(Box::new(Walk { cursor, at, key: Vec::new() }))))
     }
 
-    /// All keys, for a single pass that must not push out of the cache what requests need.
+    /// Iterates over all keys without filling the block cache, so that a full scan does not evict
+    /// hot blocks.
     pub fn over_all(snapshot: &'a Snapshot, at: Revision) -> Result<Live<'a>, Error> {
         let mut cursor = snapshot.cursor_over_all(Table::Versions);
         cursor.seek(&[])?;
         Ok(Live(Source::Many(Box::new(Walk { cursor, at, key: Vec::new() }))))
     }
 
-    /// The next key's version; [`Live::key`] says which key it is.
+    /// Advances to the next key and returns its version. See also [`LiveKeys::key`].
     pub fn step(&mut self) -> Result<Option<Version>, Error> {
         match &mut self.0 {
             Source::One { version, .. } => Ok(version.take()),
@@ -195,7 +197,7 @@ impl<'a> Live<'a> {
         }
     }
 
-    /// The key whose version [`Live::step`] returned last.
+    /// Returns the key of the version last returned by [`LiveKeys::step`].
     pub fn key(&self) -> Result<Bytes, Error> {
         match &self.0 {
             Source::One { key, .. } => Ok(key.clone()),
@@ -225,7 +227,7 @@ impl Walk<'_> {
         Ok(None)
     }
 
-    /// Goes to the first row at or after `target`.
+    /// Advances to the first row at or after `target`.
     fn skip_to(&mut self, target: &[u8]) -> Result<(), Error> {
         if !step_past(&mut self.cursor, &self.key, |row| row < target)? {
             self.cursor.seek(target)?;
@@ -233,7 +235,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Goes to the first row of the next key.
+    /// Advances to the first row of the next key.
     fn skip_key(&mut self) -> Result<(), Error> {
         // No escaped key is the prefix of another.
         if !step_past(&mut self.cursor, &self.key, |row| row.starts_with(&self.key))? {
@@ -243,8 +245,8 @@ impl Walk<'_> {
     }
 }
 
-/// Leaves the current row and the unwanted ones after it; false if there are too many to step over.
-/// `key` is the escaped key of those rows.
+/// Steps past the current row and all following rows that match `should_skip`. Returns `false` if
+/// there are too many and the caller should seek. `key` is their escaped key.
 fn step_past(
     cursor: &mut Cursor<'_>,
     key: &[u8],
@@ -260,7 +262,7 @@ fn step_past(
     Ok(false)
 }
 
-/// A row of the index: its key, still escaped, and the version.
+/// Parses an index row into its escaped key, main revision and version.
 pub(super) fn parse<'a>(
     key: &'a [u8],
     row: &[u8],

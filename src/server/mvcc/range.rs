@@ -1,4 +1,4 @@
-//! Range with all of its options, as etcd answers it, all at once or a page at a time.
+//! Range with all of etcd's options, executed in one call or page by page.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -21,38 +21,36 @@ use base::{
     types::{KeyRange, Revision, SubRevision},
 };
 
-/// Bytes that the keys of a page take in memory: enough that the cost of starting each page does
-/// not matter, and few enough that hundreds of lists may be under way. A page exceeds this by up to
-/// one read.
+/// Target in-memory size of a page: large enough to amortize the per-page setup, small enough for
+/// hundreds of concurrent lists. A page may exceed it by one batched read.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Bytes at which a read is given up, because its values are larger than the previous ones. A read
-/// exceeds this by up to one value.
+/// Size at which a batched read is aborted because its values are larger than the previous ones. A
+/// read may exceed it by one value.
 const READ_BYTES_MAX: usize = 2 * PAGE_BYTES;
 
-/// Keys of the first read, and of any: neighbours in the store cost less when read together.
+/// Initial and maximum keys per batched read. Adjacent rows are cheaper to read together.
 const FIRST_READ: usize = 32;
 const READ_KEYS_MAX: usize = 1024;
 
-/// Bytes that an answer may read before it counts as long and bypasses the cache, which holds
-/// thirty times as much.
+/// A Range stops filling the block cache after reading this much, about 1/30 of the cache.
 const LONG_BYTES: usize = 8 << 20;
 
-/// The answer to a range, read a page at a time, always at the same revision. Between two pages it
-/// holds only its position, and 16 bytes for each key that is to be sorted.
+/// A Range that is read page by page at a fixed revision. Between pages it holds only its position,
+/// plus 16 bytes per key if the result needs sorting.
 #[derive(Clone, Debug)]
 pub struct Pages {
     request: RangeRequest,
     newest: Revision,
     at: Revision,
-    /// Keys that have been found and counted but not read; they come before `rest`.
+    /// Keys that are counted but whose values are not read yet. They precede `rest`.
     found: Vec<SubRevision>,
     rest: Rest,
-    /// Keys that the limit still allows.
+    /// Keys remaining under the request's limit.
     left: usize,
     more: bool,
     count: i64,
-    /// Keys to read at once: as many as fill a page if they are like the previous ones.
+    /// Keys per batched read: enough to fill a page at the value size seen last.
     read_at_once: usize,
     read_bytes: usize,
 }
@@ -61,7 +59,7 @@ pub struct Pages {
 enum Rest {
     /// The keys of a range, in key order.
     Range(KeyRange),
-    /// Keys chosen by another order, from a position on.
+    /// Keys in another sort order, and the offset to resume from.
     Chosen(Arc<[SubRevision]>, usize),
     Nothing,
 }
@@ -72,7 +70,7 @@ struct Page {
     bytes: usize,
 }
 
-/// Answers with header.revision set to the newest revision of `head`.
+/// Executes a Range. Sets `header.revision` to `head.revision`.
 pub fn range(rows: &dyn Rows, head: Head, request: &RangeRequest) -> Result<RangeResponse, Error> {
     let mut pages = Pages::new(rows, head, request)?;
     let mut kvs = pages.next(rows)?;
@@ -107,7 +105,7 @@ impl Pages {
         Ok(pages)
     }
 
-    /// Returns the next keys; empty only if nothing is left.
+    /// Returns the next page, which is empty only at the end.
     pub(super) fn next(&mut self, rows: &dyn Rows) -> Result<Vec<KeyValue>, Error> {
         let mut page = Page::default();
         self.read_found(rows, &mut page)?;
@@ -125,24 +123,24 @@ impl Pages {
         Ok(page.kvs)
     }
 
-    /// The revision that is read.
+    /// Returns the revision being read.
     pub(super) fn at(&self) -> Revision {
         self.at
     }
 
-    /// Whether all keys have been read.
+    /// Returns whether all keys have been read.
     pub fn are_done(&self) -> bool {
         self.found.is_empty() && matches!(self.rest, Rest::Nothing)
     }
 
-    /// The answer without its keys, once they have been read.
+    /// Returns the response without `kvs`. Valid once all pages have been read.
     pub fn end(&self) -> RangeResponse {
         let header = ResponseHeader { revision: self.newest.get(), ..Default::default() };
         let (more, count) = (self.more, self.count);
         RangeResponse { header: Some(header), kvs: Vec::new(), more, count }
     }
 
-    /// Fills a page with keys of a range, and returns what is left of the range.
+    /// Fills `page` from `range` and returns the unscanned remainder.
     fn walk(&mut self, rows: &dyn Rows, range: &KeyRange, page: &mut Page) -> Result<Rest, Error> {
         let mut live = Live::over(rows, range, self.at)?;
         let range_end = self.request.range_end.clone();
@@ -176,7 +174,7 @@ impl Pages {
         Ok(Rest::Nothing)
     }
 
-    /// Leaves keys in `found` only if the page is full.
+    /// Reads the pending keys into `page`. Keys stay pending only if the page is full.
     fn read_found(&mut self, rows: &dyn Rows, page: &mut Page) -> Result<(), storage::Error> {
         let mut found = std::mem::take(&mut self.found);
         let read = self.read(rows, &found, page)?;
@@ -185,7 +183,7 @@ impl Pages {
         Ok(())
     }
 
-    /// Reads the first of these changes until the page is full, and returns how many.
+    /// Reads from the start of `revs` until the page is full. Returns the number read.
     fn read(
         &mut self,
         rows: &dyn Rows,
@@ -206,19 +204,19 @@ impl Pages {
             }
             done += part.len();
             self.read_bytes += bytes;
-            // It grows in steps, so that one small value among large ones wastes little.
+            // At most double the batch, so that one small value among large ones wastes little.
             let most = READ_KEYS_MAX.min(2 * self.read_at_once);
             self.read_at_once = most.min(PAGE_BYTES * part.len() / bytes + 1);
         }
         Ok(done)
     }
 
-    /// Finds all keys of the range and chooses the first ones in the requested order.
+    /// Scans the whole range, sorts it as requested and applies the limit.
     fn choose(&mut self, rows: &dyn Rows) -> Result<Arc<[SubRevision]>, Error> {
         let request = &self.request;
         let limit = limit(request);
-        // As in etcd, without an order the limit is applied before sorting, whatever the target.
-        // One over the limit shows whether there are more.
+        // As in etcd, with `SortOrder::None` the limit is applied before sorting, for any sort
+        // target. One extra key determines `more`.
         let cut = match limit {
             Some(limit) if request.sort_order() == SortOrder::None && !is_filtered(request) => {
                 limit.saturating_add(1)
@@ -254,12 +252,12 @@ impl Page {
 }
 
 fn without_value(kv: &KeyValue) -> KeyValue {
-    // Both are parts of one row, all of which would stay in memory with the key.
+    // Copy the key: it shares a buffer with the value and would pin it.
     let key = Bytes::copy_from_slice(&kv.key);
     KeyValue { key, value: Bytes::new(), ..*kv }
 }
 
-/// Bytes that a key and its value take in memory.
+/// Returns the in-memory size of a key-value pair.
 fn size(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
@@ -288,8 +286,7 @@ fn passes(request: &RangeRequest, version: &Version) -> bool {
         && within(created, request.min_create_revision, request.max_create_revision)
 }
 
-/// Keys that are equal in what is sorted by stay in key order, even in a descending sort: so they
-/// do in etcd, as long as there are few.
+/// Sorts stably: ties stay in key order even when descending, as they do in etcd for small results.
 fn sort(
     request: &RangeRequest,
     rows: &dyn Rows,
@@ -298,7 +295,7 @@ fn sort(
     let descends = request.sort_order() == SortOrder::Descend;
     let directed = |order: Ordering| if descends { order.reverse() } else { order };
     match request.sort_target() {
-        // They are already sorted.
+        // Already in ascending key order.
         SortTarget::Key if descends => found.reverse(),
         SortTarget::Key => {}
         SortTarget::Version => {

@@ -1,4 +1,4 @@
-//! The key space on its own: histories written as text, and read back.
+//! Unit tests of the MVCC store, using histories written in a compact text notation.
 
 mod compaction_rounds;
 mod counts;
@@ -19,7 +19,7 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// A store that is written without a log.
+/// A store written directly, without a Raft log.
 pub(crate) struct Store {
     pub(crate) storage: Storage,
     pub(crate) head: Head,
@@ -30,8 +30,8 @@ impl Store {
         Store { storage: Storage::open(Place::Memory).unwrap(), head: Head::EMPTY_STORE }
     }
 
-    /// One revision for each word: `a=1` puts, `a=` puts an empty value, `-a` deletes; `a=1,-b`
-    /// does both at once.
+    /// Writes one revision per word: `a=1` puts, `a=` puts an empty value, `-a` deletes, and
+    /// `a=1,-b` does both in one revision.
     pub(crate) fn of(history: &str) -> Store {
         let mut store = Store::new();
         history.split_whitespace().for_each(|word| store.write(word));
@@ -49,7 +49,7 @@ impl Store {
                     let previous = edit.live(key.as_bytes()).unwrap();
                     edit.put(key.to_owned().into(), value.to_owned().into(), None, previous);
                 }
-                (None, None) => panic!("{change} is no change"),
+                (None, None) => panic!("invalid change: {change}"),
             }
         }
         (self.head, _) = edit.finish();
@@ -73,7 +73,7 @@ impl Store {
         View::new(self.storage.snapshot()).unwrap()
     }
 
-    /// All stored revisions, after checking that the index has as many.
+    /// Returns all stored revisions. Asserts that the index has the same number of rows.
     pub(crate) fn stored(&self) -> Vec<i64> {
         let snapshot = self.storage.snapshot();
         let count = |table| {
@@ -92,7 +92,7 @@ impl Store {
         revisions.iter().map(main).collect()
     }
 
-    /// `a=1 b=2` as of a revision.
+    /// Returns all keys at `revision`, formatted as `a=1 b=2`.
     fn all(&self, revision: i64) -> Result<String, Error> {
         let request = RangeRequest { revision, ..everything() };
         let response = self.view().range(&request)?;
@@ -189,7 +189,7 @@ fn a_range_has_all_of_etcds_options() {
     check(&by(SortTarget::Mod, SortOrder::Descend), "b=1 a=3 c=2", 3, false);
     check(&by(SortTarget::Create, SortOrder::None), "c=2 a=3 b=1", 3, false);
     check(&by(SortTarget::Version, SortOrder::Descend), "a=3 b=1 c=2", 3, false);
-    // If no order is asked for, the limit chooses by key first.
+    // Without a sort order, the limit is applied in key order before sorting.
     let unordered = |r: &mut RangeRequest| {
         by(SortTarget::Create, SortOrder::None)(r);
         r.limit = 1;
@@ -245,7 +245,7 @@ fn a_read_among_keys_that_are_gone_passes_over_those_that_it_asks_for() {
             passed_over(|| assert_eq!(store.view().range(&request).unwrap().count, 0));
         assert!(passed_over <= most, "{key} to {range_end}: {passed_over}");
     };
-    // A deleted key leaves two rows: that it existed, and that it no longer does.
+    // A compacted deleted key leaves two RocksDB tombstones: for its put and for its delete.
     check("k100", "", 2);
     check("k200", "k210", 20);
     check("k500", "k500\0", 2);
@@ -338,7 +338,7 @@ const IN_THE_MIDDLE: [(u32, i64, i64); 19] = [
     (724436716, 1242, 1883),
 ];
 
-/// The same, hashed at the end of each round.
+/// As above, but hashed at the end of each round.
 const AT_THE_END: [(u32, i64, i64); 19] = [
     (1913897190, -1, 73),
     (224860069, 73, 145),
@@ -361,7 +361,7 @@ const AT_THE_END: [(u32, i64, i64); 19] = [
     (2017735779, 1297, 2508),
 ];
 
-/// The values that etcd's own tests expect (TestHashByRevValue, ...LastRevision).
+/// Expected values are from etcd's TestHashByRevValue and TestHashByRevValueLastRevision.
 #[test]
 fn hash_kv_is_what_etcd_computes() {
     #[track_caller]
@@ -390,7 +390,7 @@ fn hash_kv_is_what_etcd_computes() {
         assert_eq!(got, expected);
     }
 
-    /// The key that etcd's tests write in their i-th put.
+    /// Returns the key of the i-th put in etcd's tests.
     fn picked(i: i64) -> &'static str {
         match (i % 142, i % 71) {
             (30, _) => "zenek",

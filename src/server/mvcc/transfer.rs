@@ -1,4 +1,4 @@
-//! A whole history: read from a store as etcd would hold it, and written into an empty one.
+//! Export of the full MVCC history in etcd's representation, and bulk load into an empty store.
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,23 +13,23 @@ use base::{
     types::{LeaseId, Revision, SubRevision},
 };
 
-/// One version of a key as it is stored, here and in etcd.
+/// One version of a key, in the encoding shared with etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored<'a> {
     pub at: SubRevision,
     pub tombstone: bool,
-    /// An encoded `mvccpb.KeyValue`; a tombstone's has only the key.
+    /// An encoded `mvccpb.KeyValue`. For a tombstone, only the key is set.
     pub message: &'a [u8],
 }
 
-/// All versions that a store has once it is compacted at its floor, oldest first, however far the
-/// compaction has got.
+/// Iterates, oldest first, over the versions that survive compaction, regardless of the progress of
+/// physical compaction.
 pub struct Kept<'a> {
     rows: &'a dyn Rows,
     cursor: Cursor<'a>,
-    /// Up to here, compacted versions may still be stored.
+    /// Compacted versions may still be on disk up to this revision.
     unsure_up_to: Option<Revision>,
-    /// Later rows are of a copy that is not finished.
+    /// Rows beyond this revision belong to an unfinished migration copy.
     newest: Revision,
     is_first: bool,
 }
@@ -65,8 +65,8 @@ impl<'a> Kept<'a> {
         Ok((at.main <= self.newest).then_some(Stored { at, tombstone, message }))
     }
 
-    /// Whether a version at or below the floor is what a read there finds, or a deletion that a
-    /// watch that opens there must see.
+    /// Returns whether a version at or below the compact revision survives: it is either live at
+    /// that revision, or a tombstone that a watch starting there must see.
     fn is_kept(&self, at: SubRevision, key: &[u8]) -> Result<bool, Error> {
         let Some(floor) = self.unsure_up_to else { return Ok(true) };
         Ok(match index::newest(self.rows, key, floor)? {
@@ -77,11 +77,10 @@ impl<'a> Kept<'a> {
     }
 }
 
-/// Puts a version into the batch for a store that is being filled, oldest version first. Returns
-/// the key and the lease that it is attached to.
+/// Adds a version to a bulk load, which must proceed oldest first. Returns the key and its lease.
 ///
 /// # Errors
-/// The message does not decode.
+/// Fails if the message cannot be decoded.
 pub fn put(
     batch: &mut Batch<'_>,
     stored: Stored<'_>,
@@ -91,7 +90,7 @@ pub fn put(
     Ok((kv.key, LeaseId::from_wire(kv.lease)))
 }
 
-/// The same where the message has been decoded already.
+/// Like [`put`], for an already decoded message.
 pub fn put_decoded(batch: &mut Batch<'_>, stored: Stored<'_>, kv: &KeyValue) {
     let Stored { at, tombstone, message } = stored;
     let lease = LeaseId::from_wire(kv.lease);
@@ -99,7 +98,7 @@ pub fn put_decoded(batch: &mut Batch<'_>, stored: Stored<'_>, kv: &KeyValue) {
         true => VersionRow::Tombstone { sub: at.sub },
         false => VersionRow::Put {
             sub: at.sub,
-            // etcd marks a raised revision by an empty row.
+            // etcd records a revision bump as an empty row.
             create_revision: Revision::from_wire(kv.create_revision).unwrap_or(at.main),
             version: kv.version,
             lease,
@@ -111,7 +110,7 @@ pub fn put_decoded(batch: &mut Batch<'_>, stored: Stored<'_>, kv: &KeyValue) {
     batch.put(Table::Revisions, &tables::revision_key(at), row);
 }
 
-/// Removes the first versions from a revision on, `most` of them, and returns them without values.
+/// Removes up to `limit` versions starting at revision `from`, and returns them without values.
 pub fn remove_from(
     batch: &mut Batch<'_>,
     from: Revision,
@@ -134,8 +133,7 @@ pub fn remove_from(
     Ok(found.into_iter().map(|(at, kv)| (at.main, kv)).collect())
 }
 
-/// Records the newest revision and the floor of a store that has been filled. `is_compacted`: no
-/// compacted version below the floor was put.
+/// Writes the head after a bulk load. Set `is_compacted` if no compacted version was loaded.
 pub fn put_head(batch: &mut Batch<'_>, head: Head, is_compacted: bool) {
     head.put(batch);
     if let Some(floor) = head.floor
@@ -145,7 +143,7 @@ pub fn put_head(batch: &mut Batch<'_>, head: Head, is_compacted: bool) {
     }
 }
 
-/// A revision as etcd writes it in its file: `main _ sub`, followed by a `t` for a tombstone.
+/// Encodes a revision as etcd's backend key: `main _ sub`, followed by `t` for a tombstone.
 pub fn etcd_key(revision: SubRevision, tombstone: bool) -> Vec<u8> {
     let ours = tables::revision_key(revision);
     let mut key = Vec::with_capacity(ours.len() + 2);
@@ -158,7 +156,7 @@ pub fn etcd_key(revision: SubRevision, tombstone: bool) -> Vec<u8> {
     key
 }
 
-/// The revision of a row in etcd's file, and whether it is a tombstone.
+/// Parses etcd's backend key into a revision and a tombstone flag.
 pub fn parse_etcd_key(key: &[u8]) -> Option<(SubRevision, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk()?;

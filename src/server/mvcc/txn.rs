@@ -1,4 +1,4 @@
-//! Which branch a transaction takes, and transactions that only read.
+//! Evaluation of transaction compares, and execution of read-only transactions.
 
 use std::cmp::Ordering;
 
@@ -18,12 +18,12 @@ use base::{
     types::{KeyRange, LeaseId, Revision},
 };
 
-/// Which branch is taken, here and in the transactions nested in that branch. All comparisons see
-/// the key space as it was before the transaction.
+/// The branch taken by a transaction and by each transaction nested in that branch. All compares
+/// see the state before the outermost transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Path {
     pub succeeded: bool,
-    /// One for each transaction of the branch, in order.
+    /// One entry per nested transaction, in order.
     pub nested: Vec<Path>,
 }
 
@@ -49,20 +49,21 @@ impl Path {
         Ok(path)
     }
 
-    /// The operations of the chosen branch.
+    /// Returns the operations of the branch taken.
     pub fn branch<'a>(&self, request: &'a TxnRequest) -> &'a [RequestOp] {
         if self.succeeded { &request.success } else { &request.failure }
     }
 }
 
-/// Whether a transaction can be answered without going through the log. As in etcd, one with a
-/// nested transaction cannot.
+/// Returns whether a transaction can bypass the Raft log. As in etcd, a nested transaction rules
+/// this out.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     is_serializable(request).is_some()
 }
 
-/// Whether a member's own state is enough to answer a transaction; `None` unless it is read-only.
-/// As in etcd it is if all ranges are serializable, also if there are only compares.
+/// Returns whether a read-only transaction can be served from local state, or `None` if it is not
+/// read-only. As in etcd, this holds if all its ranges are serializable, including when it has only
+/// compares.
 pub fn is_serializable(request: &TxnRequest) -> Option<bool> {
     request.success.iter().chain(&request.failure).try_fold(true, |all, it| match &it.request {
         Some(Request::RequestRange(range)) => Some(all && range.serializable),
@@ -70,10 +71,10 @@ pub fn is_serializable(request: &TxnRequest) -> Option<bool> {
     })
 }
 
-/// Refuses an invalid range in a transaction before anything is done.
+/// Validates the revision of a Range inside a transaction, before any operation runs.
 pub fn check_range(head: Head, request: &RangeRequest) -> Result<(), Error> {
-    // Outside of transactions, negative revisions stand for the newest; here etcd treats them as
-    // old.
+    // A negative revision normally means the current one, but inside a transaction etcd compares it
+    // with the compact revision.
     let floor = head.floor.map_or(-1, Revision::get);
     if request.revision < 0 && request.revision < floor {
         return Err(Error::Compacted(head.floor.unwrap_or(Revision::EMPTY_STORE)));
@@ -81,7 +82,7 @@ pub fn check_range(head: Head, request: &RangeRequest) -> Result<(), Error> {
     head.readable(request.revision).map(|_| ())
 }
 
-/// Answers a transaction without writes. Writes in it get an empty response.
+/// Executes a read-only transaction. Write operations get an empty response.
 pub(super) fn read(
     rows: &dyn Rows,
     head: Head,
@@ -101,7 +102,7 @@ fn check(head: Head, request: &TxnRequest, path: &Path) -> Result<(), Error> {
         match &operation.request {
             Some(Request::RequestRange(range)) => check_range(head, range)?,
             Some(Request::RequestTxn(txn)) => {
-                let path = nested.next().expect("the path has one entry for each transaction");
+                let path = nested.next().expect("path has one entry per nested txn");
                 check(head, txn, path)?;
             }
             Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => {}
@@ -121,7 +122,7 @@ fn answer(
         let response = match &operation.request {
             Some(Request::RequestRange(request)) => Some(Response::ResponseRange(range(request)?)),
             Some(Request::RequestTxn(txn)) => {
-                let path = nested.next().expect("the path has one entry for each transaction");
+                let path = nested.next().expect("path has one entry per nested txn");
                 Some(Response::ResponseTxn(answer(txn, path, range)?))
             }
             Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => None,
@@ -132,8 +133,8 @@ fn answer(
     Ok(TxnResponse { header, succeeded: path.succeeded, responses })
 }
 
-/// Whether a comparison holds for every key of its range. A range without keys is compared as one
-/// key that does not exist: its numbers are 0, and no statement about its value holds.
+/// Returns whether `compare` holds for every key in its range. An empty range compares as one
+/// missing key: numeric targets are 0, and every value compare fails.
 fn holds(rows: &dyn Rows, head: Head, compare: &Compare) -> Result<bool, storage::Error> {
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
     let mut live = Live::over(rows, &range, head.revision)?;
@@ -152,8 +153,8 @@ fn holds(rows: &dyn Rows, head: Head, compare: &Compare) -> Result<bool, storage
     }
 }
 
-/// Compares what is stored with what the comparison names. As in etcd, a missing operand or one of
-/// another kind counts as 0, and an unknown target as equal.
+/// Orders the stored value against the operand. As in etcd, a missing or mismatched operand counts
+/// as 0, and an unknown target compares equal.
 fn order(
     rows: &dyn Rows,
     compare: &Compare,

@@ -1,4 +1,4 @@
-//! Writing one revision.
+//! Write transactions on the MVCC store.
 
 use bytes::Bytes;
 
@@ -16,8 +16,8 @@ use base::{
     types::{LeaseId, Revision, SubRevision},
 };
 
-/// The changes of one revision, on their way into a batch. A revision without changes does not
-/// exist.
+/// Stages the changes of one revision in a write batch. The revision advances only if there is at
+/// least one change.
 pub struct Edit<'edit, 'batch> {
     batch: &'edit mut Batch<'batch>,
     before: Head,
@@ -29,13 +29,13 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
         Edit { batch, before, events: Vec::new() }
     }
 
-    /// The head of the key space with the changes so far.
+    /// Returns the head including the changes staged so far.
     pub fn head(&self) -> Head {
         let revision = if self.events.is_empty() { self.before.revision } else { self.revision() };
         Head { revision, ..self.before }
     }
 
-    /// The revision that is being written.
+    /// Returns the revision being written.
     pub fn revision(&self) -> Revision {
         self.before.revision.next()
     }
@@ -44,17 +44,17 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
         self.batch
     }
 
-    /// For rows that change together with keys.
+    /// Returns the batch, for updating other tables atomically with the keys.
     pub fn batch(&mut self) -> &mut Batch<'batch> {
         self.batch
     }
 
-    /// The current version of a key.
+    /// Returns the live version of `key`.
     pub fn live(&self, key: &[u8]) -> Result<Option<Version>, Error> {
         index::live(self.rows(), key, self.head().revision)
     }
 
-    /// Writes a new version of a key over `previous`, which must come from [`Edit::live`].
+    /// Writes a new version of `key`. `previous` must come from [`WriteTxn::live`].
     pub fn put(
         &mut self,
         key: Bytes,
@@ -73,7 +73,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
         );
     }
 
-    /// The same with a create revision and a version that are given.
+    /// Like [`WriteTxn::put`], but takes the create revision and version from `kv`.
     pub fn put_as(&mut self, mut kv: KeyValue, previous: Option<Version>) {
         let at = self.next();
         kv.value = stored(kv.value);
@@ -100,7 +100,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
         self.events.push(history::delete_event(key, at.main));
     }
 
-    /// Returns the head of the key space after the changes, and the changes themselves.
+    /// Stages the new head and returns it with the events.
     pub fn finish(self) -> (Head, Vec<Event>) {
         let head = self.head();
         if head != self.before {
@@ -110,7 +110,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     }
 
     fn next(&self) -> SubRevision {
-        let sub = i64::try_from(self.events.len()).expect("events fit into memory");
+        let sub = i64::try_from(self.events.len()).expect("event count fits in i64");
         SubRevision { main: self.revision(), sub }
     }
 
@@ -119,7 +119,7 @@ impl<'edit, 'batch> Edit<'edit, 'batch> {
     }
 }
 
-/// In a release build always the value itself.
+/// Failpoint hook; returns `value` unchanged in release builds.
 fn stored(value: Bytes) -> Bytes {
     fail::fail_point!("value-changed", value == "to be changed", |_| Bytes::from("changed"));
     value

@@ -1,4 +1,4 @@
-//! Waiting until this member has applied an entry.
+//! Tracking of the applied index, and waiting for it.
 
 use std::{
     collections::BTreeMap,
@@ -10,46 +10,46 @@ use tokio::{sync::oneshot, time::timeout};
 
 use super::{terms::Terms, time_index::Timeline};
 
-/// Time after which a wait for an entry counts as a stall. Far below the shortest lease, and far
-/// above the time that an ordinary batch takes.
+/// Wait time after which the apply loop counts as stalled. Far below the minimum lease TTL, and far
+/// above the duration of a normal batch.
 const STALL_MIN: Duration = Duration::from_millis(50);
 
-/// How far this member has applied the log, and the waits for it to go further.
+/// This member's applied index and its waiters.
 ///
-/// Kept apart from openraft's own metrics because those wake every waiter at every change.
+/// Separate from openraft's metrics, which wake every waiter on every change.
 #[derive(Clone, Default)]
 pub struct Applied(Arc<(Mutex<Progress>, Terms, Timeline)>);
 
 #[derive(Default)]
 struct Progress {
-    /// Index of the newest applied entry; `None` before the first.
+    /// The applied index; `None` before the first entry.
     index: Option<u64>,
     /// Nothing more will be applied.
     closed: bool,
-    /// By the index waited for. Bounded by the requests that are admitted at one time.
+    /// Keyed by target index. Bounded by the number of concurrently admitted requests.
     waiters: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
 }
 
 impl Applied {
-    /// Index of the newest applied entry, 0 when there is none.
+    /// Returns the applied index, or 0 if nothing has been applied.
     pub fn index(&self) -> u64 {
         self.lock().index.unwrap_or(0)
     }
 
-    /// The terms of the applied entries.
+    /// Returns the terms of the applied entries.
     pub fn terms(&self) -> &Terms {
         &self.0.1
     }
 
-    /// The times of the applied entries.
+    /// Returns the timestamps of the applied entries.
     pub fn timeline(&self) -> &Timeline {
         &self.0.2
     }
 
-    /// Returns once the entry at `index` has been applied.
+    /// Waits until the entry at `index` has been applied.
     ///
     /// # Errors
-    /// The member is stopping.
+    /// Fails if the member is stopping.
     pub async fn wait(&self, index: u64) -> Result<(), oneshot::error::RecvError> {
         let waiter = {
             let mut progress = self.lock();
@@ -57,10 +57,10 @@ impl Applied {
                 return Ok(());
             }
             let (sender, waiter) = oneshot::channel();
-            // Without its sender the wait ends at once.
+            // If closed, dropping the sender fails the wait immediately.
             if !progress.closed {
                 let waiters = progress.waiters.entry(index).or_default();
-                // During a stall, callers give up and others come. Amortised by the growth.
+                // Prune cancelled waiters, which pile up during a stall. Amortised by doubling.
                 if waiters.len() == waiters.capacity() {
                     waiters.retain(|waiter| !waiter.is_closed());
                     waiters.reserve(waiters.len());
@@ -72,11 +72,11 @@ impl Applied {
         waiter.await
     }
 
-    /// As [`Applied::wait`], for callers that can do without the entry. Returns false if applying
-    /// it takes so long that it counts as stalled.
+    /// Like [`ApplyProgress::wait`], but returns `false` if the apply loop is stalled. For callers
+    /// that can proceed without the entry.
     ///
     /// # Errors
-    /// The member is stopping.
+    /// Fails if the member is stopping.
     pub async fn wait_unless_stalled(&self, index: u64) -> Result<bool, oneshot::error::RecvError> {
         match timeout(STALL_MIN, self.wait(index)).await {
             Ok(applied) => applied.map(|()| true),
@@ -92,12 +92,12 @@ impl Applied {
             std::mem::replace(&mut progress.waiters, later)
         };
         for waiter in ready.into_values().flatten() {
-            // A waiter that has given up is no loss.
+            // The waiter may have been cancelled.
             let _ = waiter.send(());
         }
     }
 
-    /// Ends every wait with an error: nothing more will be applied.
+    /// Fails all current and future waits for unapplied entries.
     pub(crate) fn close(&self) {
         let mut progress = self.lock();
         progress.closed = true;
@@ -105,7 +105,7 @@ impl Applied {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Progress> {
-        self.0.0.lock().expect("no code panics while it holds this lock")
+        self.0.0.lock().expect("progress lock poisoned")
     }
 }
 

@@ -1,8 +1,36 @@
-//! Applying committed entries, on a thread of its own.
+//! The apply pipeline: applies committed entries to the state machine and publishes the results.
 //!
-//! openraft's worker task hands over whatever has been committed; one thread of ours applies it,
-//! since a stalled write to RocksDB must not hold up the runtime that serves heartbeats. Per batch:
-//! one write to the store, then the watch hub, the outlet, and the callers that wait for the index.
+//! openraft's worker task passes committed entries, in batches, to the [`Applier`]. The applier
+//! runs on a dedicated thread, because a RocksDB write stall must not block the runtime that serves
+//! heartbeats. For each batch it:
+//!
+//! - writes the changes to the store,
+//! - records the term and timestamp of each revision,
+//! - publishes the events to the watch hub,
+//! - passes the outcomes to the [`ApplyListener`] (lease timers, pending proposals),
+//! - advances the applied index, which wakes waiting readers.
+//!
+//! A snapshot install goes through the same queue and the same steps, but replaces the store,
+//! resets the watch hub and reports [`ApplyEvent::SnapshotInstalled`].
+//!
+//! The pipeline maintains these invariants:
+//!
+//! 1. Entries are applied in log order, one batch at a time, and none is skipped. A gap in the
+//!    indexes, or a command that this release does not support, stops the member: continuing would
+//!    make it diverge.
+//! 2. The changes of a batch and the id of its last entry are written atomically. The write is not
+//!    synced, so after a crash the store is at some batch boundary, and the Raft log is replayed
+//!    from there.
+//! 3. A revision is in the store before it is published to watchers, so a watcher that falls behind
+//!    can read it from there unless it has been compacted.
+//! 4. The listener receives outcomes in log order, after the write and the watch events. A client
+//!    that has a reply therefore finds its write on this member. Entries covered by a snapshot
+//!    produce no outcomes.
+//! 5. The applied index advances last. A caller that has waited for index N sees entry N in the
+//!    store, the watch hub and all state that the listener maintains. The converse does not hold:
+//!    the store may be ahead of the applied index.
+//! 6. The apply thread never waits for a consumer. A slow watch stream loses its queue, and the
+//!    listener must not block.
 
 mod handle;
 
@@ -34,10 +62,10 @@ use base::{
     types::{Format, LogId, MemberId, Revision},
 };
 
-/// Bytes of commands applied with one write, at most; bounds the memory of one batch.
+/// Maximum command bytes per write, which bounds the memory of a batch.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// An entry that has been applied, with what came of it.
+/// An applied entry and its result.
 #[derive(Debug)]
 pub struct Outcome {
     pub id: LogId,
@@ -45,17 +73,17 @@ pub struct Outcome {
     pub applied: state_machine::Applied,
 }
 
-/// What an applied entry carried.
+/// The type of an applied entry.
 #[derive(Debug)]
 pub enum Content {
-    /// Nothing: the first entry of the leader that wrote it.
+    /// The empty entry that a new leader appends.
     Blank,
     Membership,
-    /// A command, with the process that proposed it.
+    /// A command, with the identity of its proposal.
     Command(Origin),
 }
 
-/// The process that proposed a command, and its name for the proposal.
+/// Identifies a proposal: the proposing member, its process epoch, and a number within that epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub proposer: MemberId,
@@ -63,18 +91,18 @@ pub struct Origin {
     pub proposal: u64,
 }
 
-/// What the layer above is told, in the order of the log.
+/// A notification to the layer above, delivered in log order.
 #[derive(Debug)]
 pub enum Notice {
     Applied(Vec<Outcome>),
-    /// The state was replaced by a snapshot at this entry: outcomes up to it will never be told.
+    /// A snapshot at this entry replaced the state. The entries it covers produce no outcomes.
     Replaced(LogId),
 }
 
-/// Takes notices on the apply thread; must not wait.
+/// Receives events on the apply thread. Must not block.
 pub type Outlet = Box<dyn FnMut(Notice) + Send>;
 
-/// The parts that applying touches.
+/// Owns the state machine and runs the apply pipeline.
 pub(crate) struct Applier {
     pub(crate) machine: StateMachine,
     pub(crate) storage: Storage,
@@ -88,12 +116,12 @@ pub(crate) struct Applier {
     pub(crate) settings: Settings,
 }
 
-/// What to do with entries that do not follow each other.
+/// The handling of non-consecutive log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gaps {
-    /// The log has a hole: the member stops.
+    /// A gap is fatal.
     Refused,
-    /// openraft's own suite applies single entries.
+    /// For openraft's test suite, which applies isolated entries.
     #[cfg(test)]
     Allowed,
 }
@@ -105,11 +133,11 @@ enum Job {
 }
 
 impl Applier {
-    /// Applies what the log holds as committed beyond the state, before Raft starts: in large
-    /// batches, where openraft would take 64 entries at a time.
+    /// Replays committed but unapplied entries before Raft starts. Uses large batches, whereas
+    /// openraft would apply 64 entries at a time.
     ///
     /// # Errors
-    /// The entries can't be read, decoded or written.
+    /// Fails if the entries cannot be read, decoded or applied.
     pub(crate) fn catch_up(&mut self, log: &Log) -> io::Result<()> {
         let Some(committed) = log.state().committed else { return Ok(()) };
         let mut next = self.machine.position().applied.map_or(0, |id| id.index + 1);
@@ -124,10 +152,10 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes the terms from a state that was opened or replaced.
+    /// Initializes the terms from a newly opened or installed state.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// Fails if the store cannot be read.
     pub(crate) fn read_terms(&self) -> Result<(), storage::Error> {
         let terms = self.applied.terms();
         terms.raise_least(membership::table::least_term(&self.storage.snapshot())?);
@@ -138,7 +166,7 @@ impl Applier {
 
     async fn run(mut self, mut inbox: mpsc::Receiver<Job>) {
         while let Some(job) = inbox.recv().await {
-            // A caller that is gone needs no answer.
+            // Send errors only mean that the caller is gone.
             match job {
                 Job::Apply(entries, done) => {
                     let _ = done.send(self.apply(entries));
@@ -181,14 +209,14 @@ impl Applier {
             .map(|((id, content), applied)| Outcome { id, content, applied })
             .collect();
         (self.outlet)(Notice::Applied(outcomes));
-        // Last, so that callers that wait for this index find the timers of leases and all else up
-        // to date.
+        // Must come last (invariant 5).
         self.applied.advance(last.index);
         Ok(())
     }
 
-    /// Gives watchers the events of each revision. Where it has moved without any, the cluster was
-    /// recovered by force: they learn from the store that what they wait for is gone.
+    /// Publishes the events of each revision. If the revision advanced without events, as in a
+    /// forced recovery, resets the hub so that watchers consult the store and detect any
+    /// compaction.
     fn tell_watchers(&self, applied: &mut [state_machine::Applied]) {
         let mut batches = Vec::new();
         let mut head = self.hub.head();
@@ -210,7 +238,7 @@ impl Applier {
         self.hub.publish(batches);
     }
 
-    /// In etcd's words, but for a batch: its entries are written together.
+    /// Logs etcd's slow apply warning, for a whole batch since its entries are written together.
     fn tell_slow(&self, took: Duration, contents: &[(LogId, Content)]) {
         let (Some((first, _)), Some((last, _))) = (contents.first(), contents.last()) else {
             return;
@@ -232,7 +260,7 @@ impl Applier {
 
     fn install(&mut self, import: storage::Import, position: &Position) -> io::Result<()> {
         let Some(id) = position.applied else {
-            return Err(io::Error::other("a snapshot of an empty log"));
+            return Err(io::Error::other("snapshot has no last log id"));
         };
         METERS.snapshots.applying.inc();
         self.in_force.withdraw();
@@ -256,8 +284,8 @@ impl Applier {
     }
 }
 
-/// In a build for tests, `FAILPOINTS=apply-stalled=sleep(MS)` delays each batch that puts the key
-/// `stall-apply`.
+/// Failpoint hook. In test builds, `FAILPOINTS=apply-stalled=sleep(MS)` delays each batch that puts
+/// the key `stall-apply`.
 fn stall_on_purpose(_entries: &[state_machine::Entry]) {
     fail::fail_point!(
         "apply-stalled",
@@ -270,12 +298,12 @@ fn stall_on_purpose(_entries: &[state_machine::Entry]) {
     );
 }
 
-/// A log with a hole must not be applied in silence.
+/// Fails unless `entries` are consecutive and directly follow `applied` (invariant 1).
 fn check_continues(applied: Option<LogId>, entries: &[state_machine::Entry]) -> io::Result<()> {
     let mut before = applied.map(|id| id.index);
     for entry in entries {
         if before.is_some_and(|before| entry.id.index != before + 1) {
-            let text = format!("entry {} is to be applied after {before:?}", entry.id.index);
+            let text = format!("log gap: entry {} follows {before:?}", entry.id.index);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         before = Some(entry.id.index);
@@ -302,7 +330,7 @@ fn content(entry: &state_machine::Entry) -> Content {
     }
 }
 
-/// The events of one applied entry for the watchers, taken out of it; `None` when there are none.
+/// Moves the events of an applied entry into a watch batch, if there are any.
 fn watch_batch(applied: &mut state_machine::Applied) -> Option<Batch> {
     if applied.events.is_empty() {
         return None;
@@ -325,17 +353,17 @@ pub(crate) fn decode_logged(
     Ok(state_machine::Entry { id: entry.id, payload })
 }
 
-/// A command that this program does not know, or not in this meaning, must not be skipped: all
-/// other members carry it out.
+/// Decodes a command. An unknown operation or format is an error: other members apply the command,
+/// so it must not be skipped.
 fn decode_command(encoded: bytes::Bytes, formats: &Formats) -> io::Result<Command> {
     let failed = |error: String| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("a logged command: {error}"))
+        io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode command: {error}"))
     };
     let command = Command::decode(encoded).map_err(|error| failed(error.to_string()))?;
     formats.check(Format::from_wire(command.format)).map_err(|error| failed(error.to_string()))?;
     match command.operation {
         Some(_) => Ok(command),
-        None => Err(failed("this release does not know it; start the newer one again".into())),
+        None => Err(failed("unknown to this release; start the newer one again".into())),
     }
 }
 

@@ -1,5 +1,5 @@
-//! The wall clock with which a leader stamps its commands. It notices its own steps by comparing
-//! itself with the monotonic clock.
+//! The wall clock used by the leader to timestamp commands. Detects clock steps by comparison with
+//! the monotonic clock.
 
 use std::{
     sync::{Mutex, MutexGuard},
@@ -11,10 +11,10 @@ use base::proto::{
     mark::now_ms,
 };
 
-/// A smaller step, in milliseconds, is not noticed.
+/// The smallest clock step that is detected, in milliseconds.
 const STEP_MIN_MS: i64 = 250;
 
-/// This member's wall clock, and whether it can be relied on.
+/// This member's wall clock and its confirmation status.
 pub struct WallClock {
     started: Instant,
     state: Mutex<State>,
@@ -22,7 +22,7 @@ pub struct WallClock {
 
 struct State {
     clock: Clock,
-    /// Bounds of the wall clock's lead over the monotonic one at the last reading.
+    /// Bounds on the offset of the wall clock from the monotonic clock at the last reading.
     offset_ms: (i64, i64),
     is_suspended: bool,
 }
@@ -34,7 +34,7 @@ impl WallClock {
         WallClock { started: Instant::now(), state: Mutex::new(state) }
     }
 
-    /// The current time. After a step it is not confirmed.
+    /// Returns the current time. After a clock step it is marked unconfirmed.
     pub fn now(&self) -> Stamp {
         let mut state = self.lock();
         let monotonic = || i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
@@ -50,7 +50,7 @@ impl WallClock {
             state.clock.is_confirmed = false;
         }
         let is_confirmed = state.clock.is_confirmed && !state.is_suspended;
-        // Rounded up, so that the state at a time has no write that was sent after it.
+        // Round up, so that the state at a timestamp never includes a write sent after it.
         Stamp { unix_ms: wall + 1, clock: Some(Clock { is_confirmed, ..state.clock }) }
     }
 
@@ -62,8 +62,8 @@ impl WallClock {
         }
     }
 
-    /// While it is suspended, stamps cover no time. A standby that lags behind its source records
-    /// writes long after they were made.
+    /// Suspends or resumes the clock. Timestamps taken while suspended cover no point in time. Used
+    /// by a lagging standby, which records writes long after they happened.
     pub fn suspend(&self, is_suspended: bool) {
         let mut state = self.lock();
         if std::mem::replace(&mut state.is_suspended, is_suspended) != is_suspended {
@@ -72,6 +72,6 @@ impl WallClock {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no code panics while it holds this lock")
+        self.state.lock().expect("clock lock poisoned")
     }
 }

@@ -1,5 +1,4 @@
-//! openraft's settings, derived from etcd's flags. Each that differs from openraft's default says
-//! why.
+//! The openraft configuration, derived from etcd's flags. Each non-default value states its reason.
 
 use std::time::Duration;
 
@@ -8,18 +7,17 @@ use openraft::{Config, SnapshotPolicy};
 use crate::settings::Settings;
 use base::types::Timing;
 
-/// Silence of the leader after which a follower may stand for election.
+/// Returns how long a follower must be without leader contact before it may campaign.
 ///
-/// openraft waits for this and then for a random time, from half of it to all of it, so failover
-/// takes one and a half to two of these. Four fifths of the flag's value keep it within what etcd's
-/// users expect of the flag.
+/// openraft waits for the lease plus a random 50% to 100% of it, so failover takes 1.5 to 2 leases.
+/// Using 4/5 of the election timeout keeps that within what etcd users expect from the flag.
 fn leader_lease(timing: Timing) -> Duration {
     timing.election * 4 / 5
 }
 
 /// # Errors
-/// The values contradict each other, for example an election timeout not above the heartbeat
-/// interval.
+/// Fails if the values are inconsistent, for example if the election timeout does not exceed the
+/// heartbeat interval.
 pub(crate) fn openraft_config(
     timing: Timing,
     settings: &Settings,
@@ -27,34 +25,34 @@ pub(crate) fn openraft_config(
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "orrery".into(),
-        // How long a heartbeat may take to be answered. They are sent by us: see `runs.rs`.
+        // Used only as the heartbeat timeout. Heartbeats are triggered in `runs.rs`.
         heartbeat_interval: millis(timing.election * 3 / 10),
         enable_heartbeat: false,
         election_timeout_min: millis(timing.election * 2 / 5),
         election_timeout_max: millis(leader_lease(timing)),
-        // A member that was cut off must not depose a working leader when it returns.
+        // A member returning from a partition must not disrupt a healthy leader.
         enable_pre_vote: Some(true),
-        // Without the probe a one-way partition can leave a cluster leaderless for good.
+        // Without the probe, a one-way partition can leave the cluster permanently leaderless.
         quorum_loss_probe_interval: Some(millis(timing.election * 2)),
         // A restarted leader must win an election again before it leads.
         enable_leader_restore: Some(false),
-        // We say when: by entries and by bytes, see `retain.rs`.
+        // Snapshots are triggered by entry count and size in `retain.rs`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.snapshot_catchup_entries,
-        // Whole segments go at once, so purging entry by entry would be wasted work.
+        // The log is deleted in whole segments, so purging entry by entry would be wasted work.
         purge_batch_size: settings.snapshot_catchup_entries.clamp(1, 1024),
-        // Batches are bounded in bytes where the log is read.
+        // The log reader also bounds batches by size.
         max_payload_entries: 4096,
         max_append_entries: Some(4096),
-        // Replicate as soon as entries are in the log, in parallel with our own fsync.
+        // Replicate as soon as entries are appended, in parallel with the local fsync.
         broadcast_submitted_on_append: Some(true),
-        // One place for each commit that waits to be applied. When they are taken, openraft's core
-        // waits too, and with it heartbeats and lease renewals. Memory is allocated on demand.
+        // One slot per commit awaiting apply. A full channel blocks openraft's core, and with it
+        // heartbeats and lease renewals. Memory is allocated on demand.
         state_machine_channel_size: Some(1 << 24),
-        // Only a hint: the transport has progress timeouts of its own.
+        // Only a hint: the transport has its own idle timeouts.
         install_snapshot_timeout: 60_000,
-        // An attempt at a member that is not connected costs nothing; a member that has come back
-        // waits this long for entries, and so do its clients.
+        // Retrying a disconnected member is free, whereas a reconnected member and its clients wait
+        // out the backoff.
         backoff: "50ms ...50ms".into(),
         ..Config::default()
     }

@@ -1,12 +1,12 @@
-//! Rules that prove that a member's data is not the cluster's history.
+//! Rules that prove that a member's data has diverged from the cluster's history.
 //!
-//! Raft assumes that a member never forgets an entry or a vote, and that all members start from the
-//! same state. Operators break both assumptions: they revert a disk to an earlier copy, or restore
-//! members from different snapshots. openraft does not check them, so these rules do.
+//! Raft assumes that a member never loses an entry or a vote, and that all members start from the
+//! same state. Operators can break both assumptions by reverting a disk to an earlier copy, or by
+//! restoring members from different snapshots. openraft does not check for this.
 
 use base::types::{LogId, MemberId, Vote};
 
-/// Why this member must not take part in the cluster any more.
+/// The reason this member must stop participating in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Divergence {
     #[error(
@@ -37,24 +37,24 @@ pub enum Divergence {
     ConflictingCommit { leader: MemberId, index: u64 },
 }
 
-/// Whether this is the position of a restored state. Its `node` is a digest of the snapshot, or 0
-/// if the release that restored it wrote none.
+/// Returns whether `id` is the position of a restored state. Its `node` is then a digest of the
+/// snapshot, or 0 if the restoring release did not write one.
 fn is_restored(id: LogId) -> bool {
     (id.term, id.index) == (0, 1)
 }
 
-/// Whether two restored states may be the same.
+/// Returns whether two positions may come from the same restored snapshot.
 fn is_same_snapshot(one: LogId, other: LogId) -> bool {
     is_restored(one)
         && is_restored(other)
         && (one.node == other.node || one.node == 0 || other.node == 0)
 }
 
-/// Checks entries of a leader's log against the newest entry that is committed here.
+/// Checks a leader's entries against the last locally committed entry.
 ///
-/// `held` is this member's vote. Only a leader with at least that vote is certain to have all that
-/// is committed here. Along one log the writers never decrease, so an entry at or before the
-/// committed index can't be from a later writer than the committed entry.
+/// `vote` is this member's vote. Only a leader with at least that vote is guaranteed to have all
+/// locally committed entries. Leader ids (term, node) never decrease along a log, so an entry at or
+/// before the commit index cannot have a higher leader id than the committed entry.
 pub(super) fn of_leader(
     (held, committed): (Option<Vote>, Option<LogId>),
     leader: Vote,
@@ -69,15 +69,15 @@ pub(super) fn of_leader(
     let mut covered = entries.into_iter().take_while(|id| id.index <= committed.index);
     let leader = MemberId(leader.node);
     match is_restored(committed) {
-        // Every leader of the cluster has the restored state, whatever its term.
+        // Every leader has the restored state, regardless of its term.
         true => covered.any(conflicts).then_some(Divergence::OtherSnapshot { leader }),
         false => (!is_stale && covered.any(conflicts))
             .then_some(Divergence::ConflictingCommit { leader, index: committed.index }),
     }
 }
 
-/// Whether this member was restored, and a candidate whose log ends at `last` starts from another
-/// snapshot or from none. A candidate that has followed a leader is not judged here.
+/// Returns whether this member was restored, and a candidate whose log ends at `last` was restored
+/// from a different snapshot or not at all. Candidates that have followed a leader are not checked.
 pub(super) fn has_other_origin(committed: Option<LogId>, last: Option<LogId>) -> bool {
     let Some(restored) = committed.filter(|id| is_restored(*id)) else { return false };
     last.is_none_or(|last| last.term == 0 && !is_same_snapshot(last, restored))
@@ -121,7 +121,7 @@ mod tests {
         check((0, 77, 1), 1, &[(0, 77, 1), (1, 2, 2)], false);
         check((0, 77, 1), 1, &[(0, 78, 1), (1, 2, 2)], true);
         check((0, 77, 1), 1, &[(0, 2, 0), (1, 2, 1)], true);
-        // Earlier releases write no digest.
+        // Older releases write no digest.
         check((0, 77, 1), 1, &[(0, 0, 1)], false);
         check((0, 0, 1), 1, &[(0, 77, 1)], false);
     }

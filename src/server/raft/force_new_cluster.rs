@@ -1,10 +1,9 @@
-//! Going on with one member of a cluster whose others are lost.
+//! Forces a new single-member cluster after the other members are lost.
 //!
-//! Done to a member's log before it starts: two entries at its end say that the member is alone, in
-//! the list and in Raft's membership, and that they are committed. So everything else is as after
-//! any restart: the entries are applied, and the only voter elects itself. What stood in the log
-//! and was not known to be committed is kept, and with it every write that was acknowledged with
-//! this member's help; etcd drops what this member has not heard to be committed.
+//! Runs offline. It appends two entries that make this member the only one, in the member list and
+//! in the Raft membership, and marks them committed. Startup then proceeds normally: the entries
+//! are applied and the sole voter elects itself. Entries not known to be committed are kept, which
+//! preserves every acknowledged write that this member helped to commit; etcd discards them.
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
@@ -23,23 +22,23 @@ use base::{
     types::{LogId, MemberId, Vote},
 };
 
-/// What was done to the log.
+/// The result of [`force_new_cluster`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forced {
-    /// The newest entry that was known to be committed before; 0 for none.
+    /// The previously known commit index, or 0.
     pub committed_before: u64,
-    /// The newest entry now, which is committed.
+    /// The new commit index, which is also the last index.
     pub committed: u64,
 }
 
-/// How many entries it takes.
+/// Number of entries that [`force_new_cluster`] appends.
 pub const FORCED_ENTRIES: u64 = 2;
 
-/// Makes the member whose log and state these are the only one of its cluster. The caller makes
-/// sure that no other process has the log open. `None` if the member has never run.
+/// Makes this member the only member of its cluster. The caller must ensure that no other process
+/// has the log open. Returns `None` if the member has never run.
 ///
 /// # Errors
-/// The log can't be read or written.
+/// Fails if the log cannot be read or written.
 pub fn force_new_cluster(
     files: Arc<dyn log::Files>,
     options: log::Options,
@@ -51,7 +50,7 @@ pub fn force_new_cluster(
     let Some(last) = newest(log.state().last, applied) else { return Ok(None) };
     let work = async move {
         let forced = append(&log, last, applied, request).await;
-        // The writer ends with the last handle.
+        // The writer exits when the last handle is dropped.
         drop(log);
         forced
     };
@@ -70,7 +69,7 @@ async fn append(
     request: ForceNewCluster,
 ) -> io::Result<Forced> {
     let state = log.state();
-    // A snapshot was installed, and the log ended before it.
+    // The log ends before an installed snapshot.
     if let Some(applied) = applied
         && state.last.is_none_or(|last| last.index < applied.index)
     {
@@ -79,7 +78,7 @@ async fn append(
     let member = MemberId(request.member.as_ref().map_or(0, |member| member.id));
     let term = state.vote.map_or(0, |vote| vote.term).max(last.term) + 1;
     let id = |after: u64| LogId { term, node: member.0, index: last.index + after };
-    // Before the entries: a vote is never older than what stands in the log.
+    // Save the vote first: its term must never be lower than the last entry's.
     log.save_vote(Vote { term, node: member.0, committed: false }).await?;
 
     let operation = Some(Operation::ForceNewCluster(request));
@@ -94,10 +93,10 @@ async fn append(
         },
     ];
     let (flushed, done) = oneshot::channel();
-    // The receiver is still there: it is awaited below.
+    // The send cannot fail: the receiver is awaited below.
     log.append(entries, Box::new(move |result| drop(flushed.send(result))));
     log.save_committed(Some(id(FORCED_ENTRIES)));
-    done.await.unwrap_or_else(|_| Err(io::Error::other("the log's writer has ended")))?;
+    done.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))?;
     let committed_before = newest(state.committed, applied).map_or(0, |id| id.index);
     Ok(Forced { committed_before, committed: id(FORCED_ENTRIES).index })
 }
@@ -124,7 +123,7 @@ mod tests {
         force_new_cluster(Arc::new(files.clone()), options(), storage, request).unwrap()
     }
 
-    /// A log of that many entries, of which this many are known to be committed.
+    /// Writes a log of `entries` entries with commit index `committed`.
     fn written(files: &FaultyFiles, entries: u64, committed: u64) {
         let (log, writer) = Log::open(Arc::new(files.clone()), options()).unwrap();
         let id = |index| LogId { term: 4, node: 3, index };
@@ -154,7 +153,7 @@ mod tests {
         let alone = decode_membership(entries[10].payload.clone()).unwrap();
         assert_eq!(alone, OpenMembership::new_with_defaults(vec![BTreeSet::from([7])], []));
 
-        // Once more, and power is lost right after.
+        // Force again, then lose power.
         let forced = force(&files, &storage).unwrap();
         files.lose_power();
         assert_eq!(forced, Forced { committed_before: 11, committed: 13 });

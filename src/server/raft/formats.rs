@@ -1,4 +1,4 @@
-//! Which formats a member knows, and which it has noted on its disk.
+//! Tracks the formats that this binary supports, and the format recorded in the data directory.
 
 use std::{
     fmt, io,
@@ -11,11 +11,11 @@ use std::{
 use crate::storage::off_thread;
 use base::types::Format;
 
-/// Writes down, durably, that data of a format may be in the member's directory from now on, so
-/// that no program opens it that lacks that format.
+/// Durably records that the data directory may contain data of a format, so that binaries without
+/// that format refuse to open it.
 pub type Note = Arc<dyn Fn(Format) -> io::Result<()> + Send + Sync>;
 
-/// The formats of one member. Clones share what is noted.
+/// The format state of one member. Cheap to clone.
 #[derive(Clone)]
 pub struct Formats {
     newest: Format,
@@ -24,25 +24,25 @@ pub struct Formats {
 }
 
 impl Formats {
-    /// Of a program that knows formats up to `newest`, whose directory has `noted`.
+    /// Creates the state for a binary that supports up to `newest`, with `persisted` on disk.
     pub fn new(newest: Format, noted: Format, note: Note) -> Formats {
         Formats { newest, noted: Arc::new(AtomicU16::new(noted.0)), note }
     }
 
-    /// The newest that this program knows.
+    /// Returns the newest format that this binary supports.
     pub fn newest(&self) -> Format {
         self.newest
     }
 
-    /// The newest that others may have sent, or may send from now on.
+    /// Returns the format recorded on disk: the newest that peers may have sent or may send.
     pub fn noted(&self) -> Format {
         Format(self.noted.load(Ordering::Acquire))
     }
 
-    /// Returns once it is noted that this format may come.
+    /// Durably records that data of `format` may arrive.
     ///
     /// # Errors
-    /// This program does not know it, or the disk failed.
+    /// Fails if the format is unsupported or the write fails.
     pub async fn expect(&self, format: Format) -> io::Result<()> {
         if format <= self.noted() {
             return Ok(());
@@ -55,20 +55,20 @@ impl Formats {
     }
 
     /// # Errors
-    /// This program does not know the format.
+    /// Fails if this binary does not support `format`.
     pub fn check(&self, format: Format) -> io::Result<()> {
         if format <= self.newest {
             return Ok(());
         }
         let text = format!(
-            "format {format} is of a newer release, and this one knows formats up to {}",
+            "format {format} is from a newer release; this release supports up to {}",
             self.newest
         );
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     }
 }
 
-/// For tests that keep nothing.
+/// For tests; persists nothing.
 impl Default for Formats {
     fn default() -> Formats {
         Formats::new(Format::NEWEST, Format::FIRST, Arc::new(|_| Ok(())))
@@ -77,7 +77,7 @@ impl Default for Formats {
 
 impl fmt::Debug for Formats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "formats up to {}, {} noted", self.newest, self.noted())
+        write!(f, "formats up to {}, {} persisted", self.newest, self.noted())
     }
 }
 
@@ -111,8 +111,8 @@ mod tests {
             (Format(4), vec![Format(4)])
         );
         formats.expect(Format(5)).await.unwrap_err();
-        assert_eq!(formats.noted(), Format(4), "it is not on the disk");
+        assert_eq!(formats.noted(), Format(4), "the write failed");
         let error = formats.expect(Format(6)).await.unwrap_err().to_string();
-        assert_eq!(error, "format 6 is of a newer release, and this one knows formats up to 5");
+        assert_eq!(error, "format 6 is from a newer release; this release supports up to 5");
     }
 }

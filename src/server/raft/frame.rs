@@ -1,40 +1,39 @@
-//! The frame: how bytes between members are cut into messages, and how damage is found.
+//! Framing and checksums for peer connections.
 //!
 //! ```text
-//! length   u32  bytes of the payload
+//! length   u32  payload size in bytes
 //! crc32c   u32  of all other fields and the payload
-//! group    u32  Raft group that the message belongs to
-//! kind     u8   what the payload is (message.rs)
-//! id       u64  pairs a reply with its request
+//! group    u32  Raft group of the message
+//! kind     u8   message type (message.rs)
+//! id       u64  matches a reply to its request
 //! payload
 //! ```
-//! Numbers are little-endian.
+//! Integers are little-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes before the payload.
+/// Size of the frame header.
 pub const HEADER_BYTES: usize = 4 + 4 + 4 + 1 + 8;
 
-/// No payload is larger unless the configuration says otherwise.
+/// Default maximum payload size.
 ///
-/// A batch of entries is cut at a few MiB and a request at 1.5 MiB by default, so this leaves room
-/// for a much larger `max-request-bytes` and still bounds what one connection can make a member
-/// hold.
+/// Entry batches are limited to a few MiB and requests to 1.5 MiB by default. This allows for a
+/// much larger `max-request-bytes` while still bounding the memory used per connection.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 20;
 
-/// Room made for reads from a connection when little is known of what comes.
+/// Minimum growth of the receive buffer.
 const READ_BYTES: usize = 64 << 10;
 
-/// A read has at least this much room. With less the rest of a buffer is given up: a payload that
-/// is kept keeps its whole buffer, so a buffer must serve many small frames.
+/// Minimum free space for a read; below this a new buffer is allocated. A retained payload pins its
+/// whole buffer, so each buffer should hold many small frames.
 const READ_BYTES_MIN: usize = 8 << 10;
 
-/// Where the checksum stands in the header.
+/// Offset of the checksum in the header.
 const CRC_AT: usize = 4;
-/// Where the checksummed part that follows the checksum begins.
+/// Offset of the first field after the checksum.
 const GROUP_AT: usize = 8;
 
-/// One frame as received. The payload shares the receive buffer.
+/// A received frame. The payload is a slice of the receive buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub group: u32,
@@ -43,12 +42,12 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// The bytes are not what a member sends: nothing after them can be trusted.
+/// A framing error. The rest of the connection cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("a frame of {length} bytes, more than the {maximum} allowed")]
+    #[error("frame of {length} bytes exceeds the limit of {maximum}")]
     TooLong { length: usize, maximum: usize },
-    #[error("a frame's checksum does not fit its content")]
+    #[error("frame checksum mismatch")]
     Checksum,
 }
 
@@ -61,21 +60,21 @@ pub fn encode(
     write_payload: impl FnOnce(&mut BytesMut),
 ) {
     let start = out.len();
-    out.put_u64_le(0); // length and checksum, known at the end
+    out.put_u64_le(0); // length and checksum, filled in below
     out.put_u32_le(group);
     out.put_u8(kind);
     out.put_u64_le(id);
     write_payload(out);
     let frame = &mut out[start..];
     let length = u32::try_from(frame.len() - HEADER_BYTES)
-        .expect("senders check the size of a message before they encode it");
+        .expect("sender checked the message size");
     frame[..CRC_AT].copy_from_slice(&length.to_le_bytes());
     let crc = checksum(frame);
     frame[CRC_AT..GROUP_AT].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Cuts received bytes into frames. It holds no more memory than has been received, but for a
-/// read's worth of room: a length is no reason to allocate.
+/// Splits a byte stream into frames. Allocation follows the bytes received, plus space for one
+/// read; the length field is never trusted for it.
 #[derive(Debug)]
 pub struct Decoder {
     received: BytesMut,
@@ -83,15 +82,15 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Begins with bytes that were read already.
+    /// Creates a decoder, starting with the already `received` bytes.
     pub fn new(received: BytesMut, payload_bytes_max: usize) -> Decoder {
         Decoder { received, payload_bytes_max }
     }
 
-    /// Where to append what is received next. There is room for at least one more read.
+    /// Returns the receive buffer, with spare capacity for at least one read.
     ///
-    /// The room grows with what has arrived of a frame, so that a large frame is copied between
-    /// growing buffers less than twice in all.
+    /// The buffer doubles as a frame arrives, so reallocation copies less than twice the frame's
+    /// size in total.
     pub fn space(&mut self) -> &mut BytesMut {
         if self.received.capacity() - self.received.len() < READ_BYTES_MIN {
             self.received.reserve(self.received.len().max(READ_BYTES));
@@ -99,8 +98,8 @@ impl Decoder {
         &mut self.received
     }
 
-    /// The next complete frame; `None` until more bytes are received. After an error the rest of
-    /// the connection is worthless, and every further call fails alike.
+    /// Returns the next complete frame, or `None` if more bytes are needed. Errors are permanent:
+    /// all later calls return the same error.
     pub fn decode(&mut self) -> Result<Option<Frame>, Error> {
         let Some(length) = self.received.first_chunk::<CRC_AT>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
@@ -125,7 +124,7 @@ impl Decoder {
     }
 }
 
-/// Covers all of the frame but the checksum itself.
+/// Computes the CRC32C of a frame, excluding the checksum field.
 fn checksum(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..CRC_AT]), &frame[GROUP_AT..])
 }
@@ -154,8 +153,8 @@ mod tests {
         out
     }
 
-    /// Feeds `bytes` in pieces of the given size; the frames found before the end or the first
-    /// error.
+    /// Feeds `bytes` to a decoder in chunks of the given size. Returns the frames decoded before
+    /// the end or the first error.
     fn decoded(bytes: &[u8], piece: usize) -> (Vec<Frame>, Result<usize, Error>) {
         let mut decoder = Decoder::new(BytesMut::new(), MAXIMUM);
         let mut frames = Vec::new();
@@ -166,7 +165,7 @@ mod tests {
                     Ok(Some(frame)) => frames.push(frame),
                     Ok(None) => break,
                     Err(error) => {
-                        assert_eq!(decoder.decode(), Err(error.clone()), "an error stays");
+                        assert_eq!(decoder.decode(), Err(error.clone()), "errors are sticky");
                         return (frames, Err(error));
                     }
                 }

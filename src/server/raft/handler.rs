@@ -1,5 +1,5 @@
-//! Answers to other members: to appends, votes and snapshots here, to everything else by the layer
-//! above.
+//! Dispatch of peer requests. Appends, votes and snapshots are handled here; all other requests go
+//! to the layer above.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use base::{
     types::{ClusterId, MemberId},
 };
 
-/// Answers an encoded question that is not Raft's.
+/// Handles an encoded non-Raft request.
 pub(crate) type Call =
     Box<dyn Fn(MemberId, Bytes) -> BoxFuture<'static, Result<Bytes, Failed>> + Send + Sync>;
 

@@ -1,10 +1,11 @@
-//! Finds out whether this member's data is the cluster's history, before it can harm the cluster.
+//! Detects that this member's data has diverged from the cluster's history, before it can harm the
+//! cluster.
 //!
-//! Requests of a leader are checked by the rules in `divergence.rs`. A member that was reverted to
-//! an earlier copy of its disk can't tell by itself, so members also remember, in memory, what they
-//! have seen of each other. They exchange that on every new connection, and a candidate asks for no
-//! vote before the exchange. So a reverted member neither gives nor gets the vote of a member that
-//! has evidence against it.
+//! Requests from a leader are checked with the rules in `divergence.rs`. A member whose disk was
+//! reverted to an earlier copy cannot detect that locally, so members also keep in-memory evidence
+//! about their peers. They exchange it on every new connection, and a candidate does so before it
+//! requests a vote. A reverted member therefore neither votes for, nor gets a vote from, a member
+//! with evidence against it.
 
 use std::{
     collections::BTreeMap,
@@ -32,40 +33,40 @@ use base::{
     types::{LogId, MemberId, Vote},
 };
 
-/// How long an exchange on a new connection may take.
+/// Timeout for the exchange on a new connection.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a failed exchange is repeated.
+/// Delay before a failed exchange is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Clones share everything.
+/// The divergence detector of one member. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct HistoryCheck(Arc<Shared>);
 
 struct Shared {
     start: ProcessStart,
-    /// The state's position when this process started. The log may not have it as committed.
+    /// The applied position at process start, which may be ahead of the log's commit index.
     applied_at_start: Option<LogId>,
     applied: Applied,
     log: Meter,
     peers: Peers,
-    /// One row for each member that this process has been connected to.
+    /// One entry per member that this process has been connected to.
     seen: Mutex<BTreeMap<MemberId, Seen>>,
     divergence: watch::Sender<Option<Divergence>>,
     has_logged_other_origin: AtomicBool,
 }
 
-/// What this process knows of another member.
+/// This process's evidence about a peer.
 #[derive(Clone, Copy, Default)]
 struct Seen {
-    /// Its start with the highest number.
+    /// The peer's highest-numbered process start.
     start: Option<ProcessStart>,
-    /// The last term in which this member led, and the highest committed index that the other one
-    /// acknowledged then.
+    /// The last term in which this member was the leader, and the highest committed index that the
+    /// peer acknowledged in it.
     acknowledged: (u64, u64),
-    /// It has accepted this process. A copy that is started later must not displace this process.
+    /// The peer has accepted this process, so a copy started later must not displace it.
     has_accepted: bool,
-    /// When the connection was made on which this member last asked it.
+    /// Start time of the connection on which this member last initiated an exchange.
     asked_on: Option<Instant>,
 }
 
@@ -89,23 +90,23 @@ impl HistoryCheck {
         }))
     }
 
-    /// Returns once this member is known to have diverged.
+    /// Waits until a divergence is detected.
     pub(super) async fn divergence(&self) -> Divergence {
         let mut found = self.0.divergence.subscribe();
         let found = found.wait_for(Option::is_some).await.ok().and_then(|found| *found);
-        found.expect("the sender lives as long as this handle")
+        found.expect("self holds the sender")
     }
 
-    /// Checks the entries of an append request or heartbeat before openraft gets them.
+    /// Checks an append request or heartbeat before it is passed to openraft.
     ///
     /// # Errors
-    /// This member has diverged.
+    /// Fails if this member has diverged.
     pub(super) fn append(&self, request: &AppendRequest) -> Result<(), Failed> {
         let entries = request.entries.iter().map(|entry| entry.id);
         self.leader(request.vote, request.prev.into_iter().chain(entries))
     }
 
-    /// The same for any ascending entries of a leader's log.
+    /// Like [`HistoryCheck::check_append`], for any ascending log ids from a leader's log.
     pub(super) fn leader(
         &self,
         vote: Vote,
@@ -114,18 +115,18 @@ impl HistoryCheck {
         self.report(divergence::of_leader(self.vote_and_commit(), vote, entries))
     }
 
-    /// A heartbeat has conflicted with the log. It names the last entry that this member has
-    /// acknowledged to that leader, and only a later leader could have removed that entry.
+    /// Reports a heartbeat that conflicts with the log. A heartbeat carries the last entry that
+    /// this member acknowledged to that leader, which only a later leader could have truncated.
     pub(super) fn heartbeat_conflicted(&self, leader: Vote, missing: LogId) {
         let lost = Divergence::LostEntries { to: MemberId(leader.node), index: missing.index };
-        // The leader gets the conflict as its answer.
+        // Ignore the error: the leader gets the conflict as the response.
         let _ = self.report(Some(lost));
     }
 
-    /// Checks a request for a vote or pre-vote.
+    /// Checks a vote or pre-vote request.
     ///
     /// # Errors
-    /// This member has diverged, or the candidate was restored from another snapshot.
+    /// Fails if this member has diverged, or the candidate was restored from a different snapshot.
     pub(super) fn candidate(&self, vote: Vote, last: Option<LogId>) -> Result<(), Failed> {
         const OTHER_ORIGIN: &str = "refused to vote: this member was restored from a snapshot, and \
             the candidate from a different snapshot or from none";
@@ -134,7 +135,7 @@ impl HistoryCheck {
         if !divergence::has_other_origin(committed, last) {
             return Ok(());
         }
-        // An elected leader asks in this way where the log ends, before it sends any entry.
+        // An elected leader sends a vote request to find the end of the log before it replicates.
         if held == Some(Vote { committed: true, ..vote }) {
             return self.report(Some(Divergence::OtherSnapshot { leader: MemberId(vote.node) }));
         }
@@ -144,7 +145,7 @@ impl HistoryCheck {
         Err(Failed(OTHER_ORIGIN.to_owned()))
     }
 
-    /// Records what a heartbeat of this member as leader says about a follower.
+    /// Records the follower's match index from a heartbeat that this leader sends.
     pub(super) fn heartbeat_sent(&self, to: MemberId, heartbeat: &AppendRequest) {
         if let (Some(matching), Some(commit)) = (heartbeat.prev, heartbeat.commit) {
             let mut seen = self.seen();
@@ -154,10 +155,10 @@ impl HistoryCheck {
         }
     }
 
-    /// Makes the exchange with a member, unless it was made on the present connection.
+    /// Exchanges evidence with `peer`, once per connection.
     ///
     /// # Errors
-    /// The member did not answer, or this member has diverged.
+    /// Fails if the peer does not respond, or this member has diverged.
     pub(super) async fn exchange(&self, with: MemberId, limit: Duration) -> Result<(), PeerError> {
         let connection = self.0.peers.connected(with);
         let asked_on = self.seen().get(&with).and_then(|seen| seen.asked_on);
@@ -168,7 +169,7 @@ impl HistoryCheck {
                     Some(reply::Reply::History(history)) => self.receive(with, history),
                     _ => return Err(PeerError::WrongReply),
                 },
-                // An earlier release, which does not know the question.
+                // The peer runs an older release without this request.
                 Err(PeerError::Failed(_)) => (),
                 Err(error) => return Err(error),
             }
@@ -178,14 +179,14 @@ impl HistoryCheck {
         self.report(None).map_err(PeerError::Failed)
     }
 
-    /// The other side of [`HistoryCheck::exchange`].
+    /// The receiving side of [`HistoryCheck::exchange`].
     pub(crate) fn answer(&self, from: MemberId, history: History) -> History {
         let evidence = self.evidence(from);
         self.receive(from, history);
         evidence
     }
 
-    /// Makes the exchange on every new connection. Never returns.
+    /// Runs the exchange on every new connection. Never returns.
     pub(crate) async fn watch_connections(self) {
         loop {
             let connected = self.0.peers.connected_members().into_iter();
@@ -197,7 +198,7 @@ impl HistoryCheck {
         }
     }
 
-    /// This process, and what it knows of that member.
+    /// Builds the message that identifies this process and carries its evidence about `peer`.
     fn evidence(&self, about: MemberId) -> History {
         let seen = self.seen().get(&about).copied().unwrap_or_default();
         let vote = self.0.log.state().vote.filter(|vote| vote.node == about.0);
@@ -225,7 +226,7 @@ impl HistoryCheck {
         let found = if index > last_index && !has_later_leader {
             Some(Divergence::LostEntries { to: from, index })
         } else if term > log.vote.map_or(0, |vote| vote.term) {
-            // A candidate saves its own vote before it asks for others.
+            // A candidate persists its own vote before it requests votes.
             Some(Divergence::LostVote { by: from, term })
         } else {
             let is_copy = !seen.has_accepted && history.your_start.is_some_and(is_later);
@@ -236,14 +237,14 @@ impl HistoryCheck {
         seen.start = history.start.filter(|start| start.number > highest).or(seen.start);
     }
 
-    /// This member's vote, and the newest entry that it knows to be committed.
+    /// Returns this member's vote and the last entry known to be committed.
     fn vote_and_commit(&self) -> (Option<Vote>, Option<LogId>) {
         let log = self.0.log.state();
         let committed = [self.0.applied_at_start, log.purged, log.committed];
         (log.vote, committed.into_iter().flatten().max_by_key(|id| id.index))
     }
 
-    /// Keeps the first divergence that is found, and fails from then on.
+    /// Latches the first divergence, and returns it as an error from then on.
     fn report(&self, found: Option<Divergence>) -> Result<(), Failed> {
         if let Some(found) = found {
             self.0.divergence.send_modify(|known| *known = known.or(Some(found)));
@@ -253,6 +254,6 @@ impl HistoryCheck {
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<MemberId, Seen>> {
-        self.0.seen.lock().expect("no code panics while it holds this lock")
+        self.0.seen.lock().expect("evidence lock poisoned")
     }
 }

@@ -1,4 +1,4 @@
-//! What other members send, given to openraft.
+//! Passes Raft messages from peers to openraft.
 
 use futures::{FutureExt, Stream, StreamExt, stream::BoxStream};
 use openraft::{
@@ -31,7 +31,7 @@ use base::{
     types::{MemberId, Vote},
 };
 
-/// Takes what other members send. Clones share it.
+/// Handles incoming Raft messages. Cheap to clone.
 #[derive(Clone)]
 pub struct Incoming {
     heard: Heard,
@@ -72,7 +72,7 @@ impl Incoming {
         })
     }
 
-    /// A single request: a heartbeat.
+    /// Handles a unary append request, which is normally a heartbeat.
     pub(crate) async fn append(
         &self,
         request: message::AppendRequest,
@@ -102,31 +102,32 @@ impl Incoming {
                     self.raft.history().heartbeat_conflicted(leader, prev);
                     AppendReply::Conflict(prev)
                 }
-                None => return Err(Failed("nothing can conflict with an empty log".into())),
+                None => return Err(Failed("conflict without a previous log id".into())),
             },
         };
         self.note(&reply);
         Ok(reply)
     }
 
-    /// Waits as long as a heartbeat's answer may wait for the disk, and returns whether this member
-    /// still holds the vote for that leader.
+    /// Sleeps for the longest time that a heartbeat response may wait for the disk, then returns
+    /// whether this member's vote is still for `leader`.
     ///
-    /// openraft answers a heartbeat only when all earlier entries are synced. On a slow disk this
-    /// member would thus report no leader, and its clients could not renew their leases. Answering
-    /// earlier is safe: the leader never counts a heartbeat's answer towards a commit.
+    /// openraft responds to a heartbeat only after all earlier entries are synced. On a slow disk
+    /// this member would then report no leader, and its clients could not renew their leases.
+    /// Responding early is safe, because the leader never counts a heartbeat response towards a
+    /// commit.
     async fn still_follows(&self, leader: Vote) -> bool {
-        // A third of the time that the leader waits for the answer: see `config.rs`.
+        // A third of the leader's heartbeat timeout; see `config.rs`.
         tokio::time::sleep(self.raft.timing().election / 10).await;
         self.raft.confirm(message::ConfirmRequest { vote: leader }).await.held
     }
 
-    /// Requests in order, replies in the same order; ends with the first that is not accepted.
+    /// Handles pipelined appends and replies in order. The stream ends at the first rejection.
     pub(crate) fn append_stream(
         &self,
         requests: impl Stream<Item = message::AppendRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<AppendReply, Failed>> {
-        // A request that does not decode ends the stream: the sender finds its connection closed.
+        // An undecodable request ends the stream, and the sender sees the connection close.
         let (raft, history) = (self.raft.clone(), self.raft.history().clone());
         let requests = requests
             .take_while(move |request| std::future::ready(history.append(request).is_ok()))
@@ -137,7 +138,8 @@ impl Incoming {
         let this = self.clone();
         let replies = async move {
             let open = this.raft.open().await;
-            // An openraft that is to end answers what it has; the leader opens another stream.
+            // An instance being replaced finishes its pending requests; the leader opens a new
+            // stream.
             let replies = open.stream_append(requests.take_until(open.replaced())).boxed();
             replies.map(move |reply| {
                 let _asked = &open;
@@ -149,7 +151,7 @@ impl Incoming {
         replies.flatten_stream().boxed()
     }
 
-    /// A member that sends entries under the vote that we hold is our leader.
+    /// Records leader contact, unless the sender's vote was stale.
     fn note(&self, reply: &AppendReply) {
         match reply {
             AppendReply::Accepted(_) | AppendReply::Conflict(_) => self.heard.now(),
@@ -178,7 +180,7 @@ impl Incoming {
         self.raft.confirm(request).await
     }
 
-    /// Takes in a snapshot next to the present state, and puts it in force at its end.
+    /// Receives a snapshot alongside the current state, then installs it.
     pub(crate) async fn snapshot(
         &self,
         from: MemberId,
@@ -201,7 +203,7 @@ impl Incoming {
         let installed = open.install_full_snapshot(vote_to_open(start.vote), snapshot).await;
         let reply = installed.map_err(failed)?;
         // openraft does not wait for the disk if the log already covers the snapshot, but the
-        // leader takes the reply for an acknowledgement.
+        // leader treats the reply as an acknowledgement.
         self.log.flushed().await.map_err(failed)?;
         METERS.snapshots.saved.observe(metered.succeeded());
         info!(%from, index = start.last.map_or(0, |last| last.index), "installed a snapshot");

@@ -1,8 +1,9 @@
-//! Which member leads, as far as the rest of the server may believe it.
+//! Determines the leader that is reported to the rest of the server.
 //!
-//! openraft's leader does not step down when it loses its quorum, and its followers remember a dead
-//! leader until another one is elected. Clients must be told sooner: a leader counts only while a
-//! quorum has answered it, or while this member has heard from it, within one election timeout.
+//! An openraft leader does not step down when it loses its quorum, and followers keep reporting a
+//! dead leader until another is elected. Clients need to know sooner, so a leader is reported only
+//! if, within the last election timeout, a quorum has acknowledged it (on the leader) or this
+//! member has received a message from it (on a follower).
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -23,14 +24,14 @@ pub struct Leadership {
     pub term: u64,
 }
 
-/// What this member has heard of leaders, and when.
+/// Tracks when this member last had contact with a leader.
 #[derive(Clone)]
 pub(crate) struct Heard(Arc<Times>);
 
 struct Times {
-    /// When it last took entries or a heartbeat from a leader.
+    /// When entries or a heartbeat were last accepted from a leader.
     heard: watch::Sender<Option<Instant>>,
-    /// When it last knew of a leader, itself included; at first, when it started.
+    /// When a leader, possibly this member, was last known. Initially the start time.
     led: Mutex<Instant>,
 }
 
@@ -50,7 +51,7 @@ impl Heard {
         *self.0.heard.borrow()
     }
 
-    /// Changes each time that a leader is heard.
+    /// Subscribes to leader contact events.
     pub(crate) fn announced(&self) -> watch::Receiver<Option<Instant>> {
         self.0.heard.subscribe()
     }
@@ -61,26 +62,26 @@ impl Heard {
         }
     }
 
-    /// How long it has known no leader.
+    /// Returns how long this member has been without a leader.
     pub(crate) fn leaderless_for(&self) -> Duration {
         self.led().elapsed()
     }
 
     fn led(&self) -> MutexGuard<'_, Instant> {
-        self.0.led.lock().expect("no code panics while it holds this lock")
+        self.0.led.lock().expect("contact lock poisoned")
     }
 }
 
-/// What the judgement is based on.
+/// The inputs to [`evaluate`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Evidence {
     pub(crate) id: MemberId,
     pub(crate) term: u64,
-    /// openraft's opinion.
+    /// The leader according to openraft.
     pub(crate) leader: Option<MemberId>,
     /// This member is the only voter.
     pub(crate) alone: bool,
-    /// When a quorum last answered this member as leader.
+    /// When a quorum last acknowledged this member as leader.
     pub(crate) quorum_acked: Option<Instant>,
     pub(crate) heard: Option<Instant>,
 }
@@ -97,7 +98,7 @@ pub(crate) fn judge(evidence: Evidence, now: Instant, election: Duration) -> Lea
     Leadership { leader, term: evidence.term }
 }
 
-/// What the rest of the server is told.
+/// The channels that publish leadership to the rest of the server.
 pub(super) struct Shown {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) leader: watch::Sender<Option<MemberId>>,
@@ -105,7 +106,7 @@ pub(super) struct Shown {
 }
 
 impl Shown {
-    /// With the receiver of the leadership, which is unknown at first.
+    /// Also returns a leadership receiver, which starts without a leader.
     pub(super) fn new(
         leader: watch::Sender<Option<MemberId>>,
         participants: Participants,
@@ -115,8 +116,8 @@ impl Shown {
     }
 }
 
-/// Judges which member leads and which ones take part, at every change and once per heartbeat,
-/// until Raft has ended.
+/// Publishes the leader and the participants on every change and once per heartbeat interval, until
+/// Raft stops.
 pub(super) async fn watch(id: MemberId, runs: Runs, heard: Heard, mut shown: Shown) {
     let mut run = runs.now();
     let mut heard_now = heard.announced();
@@ -139,7 +140,7 @@ pub(super) async fn watch(id: MemberId, runs: Runs, heard: Heard, mut shown: Sho
                 changed = metrics.changed() => if changed.is_err() {
                     break;
                 },
-                // A new leader is elected before it is heard.
+                // A new leader appears in the metrics before its first message arrives.
                 _ = heard_now.changed(), if leader.is_none() => (),
                 () = sleep(run.timing.heartbeat) => (),
             }

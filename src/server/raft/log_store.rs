@@ -1,4 +1,4 @@
-//! The Raft log as openraft sees it.
+//! openraft's log storage interface, implemented on the Raft log.
 
 use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc};
 
@@ -22,26 +22,26 @@ use super::{
 use crate::storage::off_thread;
 use base::{log::Log, types::LogId};
 
-/// Payload bytes read from the log at a time, for replication and for applying.
+/// Maximum payload bytes per log read, for replication and apply.
 ///
-/// etcd cuts messages at the same size: long enough for full throughput, short enough that one
-/// follower's backlog does not hold up the next heartbeat.
+/// This is etcd's message size limit: large enough for full throughput, small enough that one
+/// follower's backlog does not delay the next heartbeat.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Tells how far the state would survive a crash now.
+/// Returns the last entry whose effects are durable in the state machine.
 type Durable = Arc<dyn Fn() -> Option<LogId> + Send + Sync>;
 
-/// The entry after which the log is needed for a backup, if it is; index 0 for all of it.
+/// If set, the backup still needs all entries after this one. Index 0 retains the whole log.
 pub(super) type Kept = Arc<ArcSwapOption<LogId>>;
 
-/// The log, which may be dropped only as far as the state is durable.
+/// The Raft log store. Never purges entries that are not yet durable in the state machine.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: Log,
     durable: Durable,
     pub(super) kept: Kept,
     traced: Traced,
-    /// Held as long as one openraft may use this store.
+    /// Held for as long as an openraft instance can use this store.
     _hand: Option<TaskTrackerToken>,
 }
 
@@ -50,12 +50,13 @@ impl LogStore {
         LogStore { log, durable, kept: Kept::default(), traced, _hand: None }
     }
 
-    /// A store for one openraft, counted in `hands` as long as any part of that reads the log.
+    /// Returns a store for one openraft instance. `tracker` counts it for as long as any task of
+    /// that instance can read the log.
     pub(crate) fn in_hand(&self, hands: &TaskTracker) -> LogStore {
         LogStore { _hand: Some(hands.token()), ..self.clone() }
     }
 
-    /// Returns once everything that was written before is durable.
+    /// Waits until all earlier writes are durable.
     pub(crate) async fn flushed(&self) -> io::Result<()> {
         self.log.flushed().await
     }
@@ -120,7 +121,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-/// The range as `[start, end)`.
+/// Converts `range` to `[start, end)`.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     use std::ops::Bound::{Excluded, Included, Unbounded};
     let start = match range.start_bound() {
@@ -195,11 +196,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Drops less than asked when the state is not durable that far: after a crash the log must
-    /// still hold everything that the state has lost. openraft asks again with the next snapshot.
+    /// Purges less than requested if the state machine is not durable that far, because crash
+    /// recovery replays those entries. openraft retries after the next snapshot.
     async fn purge(&mut self, upto: LogIdOf<TypeConfig>) -> io::Result<()> {
         let mut upto = log_id_from_open(&upto);
-        // Beyond its end, a snapshot has replaced the log: what was kept would leave a gap.
+        // A purge past the end means that a snapshot replaced the log. Retaining entries would then
+        // leave a gap.
         let is_within = self.log.state().last.is_some_and(|last| upto.index <= last.index);
         match self.kept.load().as_deref().filter(|_| is_within) {
             Some(LogId { index: 0, .. }) => return Ok(()),
@@ -216,8 +218,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// In a build for tests, `FAILPOINTS=sync-stalled=pause` stops the log's writer at a small entry
-/// that contains `stall-sync`.
+/// Failpoint predicate. In test builds, `FAILPOINTS=sync-stalled=pause` stops the log writer at a
+/// small entry that contains `stall-sync`.
 fn stalls_sync(entry: &base::log::Entry) -> bool {
     entry.payload.len() < 128 && String::from_utf8_lossy(&entry.payload).contains("stall-sync")
 }

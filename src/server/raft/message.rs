@@ -1,9 +1,9 @@
-//! What members say to each other, with the encoding of each message.
+//! Peer messages and their wire encoding.
 //!
-//! A message is the payload of one frame, whose `kind` says which. Fields follow each other in the
-//! order of the type; numbers are little-endian; an optional field has a byte before it that tells
-//! whether it is there; the last field, when it is of variable length, takes what is left. Every
-//! message has exactly one encoding. Payloads are cut out of the received frame, never copied.
+//! A message is the payload of one frame, identified by the frame's `kind`. Fields are encoded in a
+//! fixed order, integers little-endian. An optional field is preceded by a presence byte, and a
+//! variable-length last field extends to the end of the payload. The encoding is canonical.
+//! Decoding slices payloads from the received frame without copying.
 
 mod fields;
 
@@ -16,18 +16,18 @@ use base::{
     types::{LogId, MemberId, TraceContext, Vote},
 };
 
-/// Everything that can be in a frame once a connection is established.
+/// Any message that can be sent after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     Request(Request),
     Reply(Reply),
     Snapshot(SnapshotPart),
-    /// Asks whether the connection still works. The answer is a `Pong` at once.
+    /// A liveness probe, answered immediately with `Pong`.
     Ping,
     Pong,
 }
 
-/// What a member asks of another. Each has one reply, or [`Failed`].
+/// A peer request. Each gets one reply, or a [`RemoteError`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     Append(AppendRequest),
@@ -35,7 +35,7 @@ pub enum Request {
     Transfer(TransferRequest),
     Vacancy(VacancyRequest),
     Confirm(ConfirmRequest),
-    /// Opaque here: the layer above reads it.
+    /// Opaque payload for the layer above.
     Call(Bytes),
 }
 
@@ -51,8 +51,8 @@ pub enum Reply {
     Failed(Failed),
 }
 
-/// A snapshot on its way: a start, any number of chunks, an end. The id of the start's frame is the
-/// sender's name for the snapshot: the receiver then says first what it holds of it.
+/// A snapshot transfer: `Start`, any number of chunks, then `End`. The frame id of `Start` is the
+/// sender's snapshot id; if it is set, the receiver first reports its `Progress`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotPart {
     Start(SnapshotStart),
@@ -61,7 +61,7 @@ pub enum SnapshotPart {
     End(SnapshotEnd),
 }
 
-/// The request was received and no answer could be made.
+/// The peer received the request but failed to handle it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Failed(pub String);
@@ -73,14 +73,14 @@ pub struct AppendRequest {
     pub prev: Option<LogId>,
     pub entries: Vec<Entry>,
     pub commit: Option<LogId>,
-    /// Positions of entries whose traces are recorded, with the spans that follow-up work belongs
-    /// to. Only sent to members that know this.
+    /// The position in `entries` and the parent span of each traced entry. Sent only to members
+    /// that support it.
     pub traces: Vec<(u32, TraceContext)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendReply {
-    /// The follower's log agrees with the leader's up to here.
+    /// The follower's log matches the leader's up to this entry.
     Accepted(Option<LogId>),
     /// The follower does not have this entry (the request's `prev`).
     Conflict(LogId),
@@ -91,11 +91,11 @@ pub enum AppendReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VoteRequest {
     pub vote: Vote,
-    /// The candidate's newest entry.
+    /// The candidate's last log id.
     pub last: Option<LogId>,
-    /// Asks only whether the vote would be granted.
+    /// Only checks whether the vote would be granted.
     pub pre_vote: bool,
-    /// The leader itself gave way, so its lease does not count.
+    /// The election is part of a leadership transfer, so the leader lease is ignored.
     pub leadership_transfer: bool,
 }
 
@@ -106,12 +106,12 @@ pub struct VoteReply {
     pub last: Option<LogId>,
 }
 
-/// A leader gives way to another member.
+/// A leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferRequest {
     pub from: Vote,
     pub to: MemberId,
-    /// What `to` must have before it may campaign.
+    /// The entry that `to` must have before it campaigns.
     pub last: Option<LogId>,
 }
 
@@ -121,8 +121,7 @@ pub enum TransferReply {
     Refused(String),
 }
 
-/// Asks whether the process of the leader that this vote made is gone, as far as the other can
-/// tell.
+/// Queries whether the peer also considers the process of the leader with this vote to be gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VacancyRequest {
     pub vote: Vote,
@@ -131,11 +130,11 @@ pub struct VacancyRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VacancyReply {
     pub vacant: bool,
-    /// The newest entry of the member that replies.
+    /// The responder's last log id.
     pub last: Option<LogId>,
 }
 
-/// Asks whether the other member still holds this vote for the one that asks.
+/// Queries whether the peer still holds this vote for the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfirmRequest {
     pub vote: Vote,
@@ -149,31 +148,31 @@ pub struct ConfirmReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotStart {
     pub vote: Vote,
-    /// The newest entry that the snapshot covers.
+    /// The last entry included in the snapshot.
     pub last: Option<LogId>,
-    /// Opaque here: the layer above reads it.
+    /// Opaque metadata for the layer above.
     pub meta: Bytes,
 }
 
-/// What the receiver holds of a snapshot since an earlier attempt. Empty if it holds nothing.
+/// The receiver's progress from an earlier transfer attempt; empty if there is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotHeld {
-    /// CRC32C of its rows.
+    /// CRC32C of the rows received.
     pub checksum: u32,
-    /// The key of the last one.
+    /// Key of the last row received.
     pub last_key: Bytes,
 }
 
-/// Size and checksum of all chunks, so that a missing one is noticed.
+/// Total size and checksum of the chunks, to detect a missing chunk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotEnd {
     pub bytes: u64,
-    /// CRC32C of all chunks, one after the other.
+    /// CRC32C of the concatenated chunks.
     pub crc: u32,
 }
 
 impl SnapshotEnd {
-    /// Counts one more chunk.
+    /// Adds a chunk to the totals.
     pub fn add(&mut self, chunk: &[u8]) {
         self.bytes += chunk.len() as u64;
         self.crc = crc32c::crc32c_append(self.crc, chunk);
@@ -185,20 +184,20 @@ pub struct SnapshotReply {
     pub vote: Vote,
 }
 
-/// The payload is not a message of the kind that the frame named.
+/// The payload is not a valid message of the frame's kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("no message has kind {0}")]
+    #[error("unknown message kind {0}")]
     Kind(u8),
-    #[error("a message ends in the middle of a field")]
+    #[error("truncated message")]
     Short,
-    #[error("a message goes on after its last field")]
+    #[error("trailing bytes after message")]
     Long,
-    #[error("a field has a value that it can't have")]
+    #[error("invalid field value")]
     Value,
 }
 
-/// Kinds are on the wire: they never change, and no number is given twice.
+/// Wire values: never change or reuse them.
 mod kind {
     pub(super) const PING: u8 = 1;
     pub(super) const PONG: u8 = 2;
@@ -219,9 +218,9 @@ mod kind {
     pub(super) const VACANCY_REPLY: u8 = 17;
     pub(super) const CONFIRM: u8 = 18;
     pub(super) const CONFIRM_REPLY: u8 = 19;
-    /// From format 2 on.
+    /// Since format 2.
     pub(super) const APPEND_TRACED: u8 = 20;
-    /// Only for a sender that asks for it.
+    /// Sent only if the snapshot's sender requests it.
     pub(super) const SNAPSHOT_HELD: u8 = 21;
 }
 
@@ -229,11 +228,11 @@ mod kind {
 const ENTRY_BYTES: usize = 24 + 1 + 4;
 /// Encoded size of a trace with its position.
 const TRACE_BYTES: usize = 4 + TraceContext::BYTES;
-/// The most that a message's fixed fields take, apart from an append's entries.
+/// Upper bound on the size of a message's fixed fields, excluding an append's entries.
 const FIXED_BYTES_MAX: usize = 128;
 
 impl AppendRequest {
-    /// About how much the request takes up in memory and on the wire.
+    /// Returns the approximate size in memory and on the wire.
     pub fn bytes(&self) -> usize {
         let entry = |entry: &Entry| ENTRY_BYTES + entry.payload.len();
         let traces = self.traces.len() * TRACE_BYTES;
@@ -242,7 +241,7 @@ impl AppendRequest {
 }
 
 impl Request {
-    /// At least as much as the encoded request takes.
+    /// Returns an upper bound on the encoded size.
     pub fn bytes(&self) -> usize {
         match self {
             Request::Append(request) => request.bytes(),
@@ -255,7 +254,7 @@ impl Request {
 }
 
 impl Reply {
-    /// At least as much as the encoded reply takes.
+    /// Returns an upper bound on the encoded size.
     pub fn bytes(&self) -> usize {
         match self {
             Reply::Append(_)
@@ -272,7 +271,7 @@ impl Reply {
 }
 
 impl Message {
-    /// The frame's `kind`.
+    /// Returns the frame's `kind` for this message.
     pub fn kind(&self) -> u8 {
         match self {
             Message::Ping => kind::PING,
@@ -299,7 +298,7 @@ impl Message {
         }
     }
 
-    /// At least as much as the encoded message takes.
+    /// Returns an upper bound on the encoded size.
     pub fn bytes(&self) -> usize {
         match self {
             Message::Ping | Message::Pong => 0,
@@ -335,7 +334,7 @@ impl Message {
         }
     }
 
-    /// The message of that kind in a frame's payload, all of it.
+    /// Decodes a message of `kind`, which must consume the whole payload.
     pub fn decode(kind: u8, payload: Bytes) -> Result<Message, Error> {
         let mut fields = Fields(payload);
         let message = fields.message(kind)?;
@@ -354,7 +353,7 @@ fn encode_request(request: &Request, out: &mut BytesMut) {
                 put_log_id(out, entry.id);
                 out.put_u8(entry.kind as u8);
                 let length = u32::try_from(entry.payload.len());
-                out.put_u32_le(length.expect("senders check the size of a message"));
+                out.put_u32_le(length.expect("sender checked the message size"));
                 out.put_slice(&entry.payload);
             }
         }
@@ -411,12 +410,12 @@ fn encode_reply(reply: &Reply, out: &mut BytesMut) {
     }
 }
 
-/// Traces stand first in an append, since nothing marks the end of its entries.
+/// Traces are encoded first in an append, because the entries extend to the end of the payload.
 fn put_traces(out: &mut BytesMut, traces: &[(u32, TraceContext)]) {
     if traces.is_empty() {
         return;
     }
-    let count = u32::try_from(traces.len()).expect("no more than there are entries");
+    let count = u32::try_from(traces.len()).expect("at most one trace per entry");
     out.put_u32_le(count);
     for (position, trace) in traces {
         out.put_u32_le(*position);

@@ -1,4 +1,4 @@
-//! Counts what applying a batch has done.
+//! Metrics for applied batches.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use base::{
     types::RequestKind,
 };
 
-/// A batch that is being applied.
+/// Times a batch while it is applied.
 pub(super) struct Metered {
     begun: Instant,
-    /// What each entry asks for.
+    /// The request kind of each entry.
     kinds: Vec<Option<RequestKind>>,
 }
 
@@ -30,8 +30,8 @@ impl Metered {
         Metered { kinds: kinds.collect(), begun: Instant::now() }
     }
 
-    /// Entries share the time of their batch: what is written with one write has no time of its
-    /// own.
+    /// Records the metrics. Entries are written together, so each is attributed an equal share of
+    /// the batch's duration.
     pub(super) fn end(self, applied: &[Applied], slow: Duration) {
         let entries = u32::try_from(applied.len()).unwrap_or(u32::MAX).max(1);
         let took = self.begun.elapsed() / entries;

@@ -1,4 +1,4 @@
-//! What openraft sends, over our connections.
+//! openraft's network interface, implemented on the peer transport.
 
 mod log_match;
 mod snapshots;
@@ -43,11 +43,11 @@ use base::{
 type OpenError = RPCError<TypeConfig>;
 type Replies<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, OpenError>>;
 
-/// Makes openraft's clients for other members.
+/// Creates openraft's clients for other members.
 #[derive(Clone)]
 pub(crate) struct Outgoing {
     peers: Peers,
-    /// The leader by [`leadership`](super::leadership)'s judgement.
+    /// The leader as reported by [`leadership`](super::leadership).
     leader: watch::Receiver<Option<MemberId>>,
     timeout: Duration,
     pictures: Pictures,
@@ -56,7 +56,7 @@ pub(crate) struct Outgoing {
     history: HistoryCheck,
 }
 
-/// A client for one member, for as long as this member leads or stands for election.
+/// A client for one peer. Lives for as long as this member is a leader or candidate.
 pub(crate) struct Way {
     shared: Outgoing,
     to: MemberId,
@@ -66,14 +66,14 @@ pub(crate) struct Way {
 
 #[derive(Clone, Copy)]
 enum Lane {
-    /// Entries in order, many requests under way.
+    /// Pipelined, ordered log entries.
     Replication,
-    /// Heartbeats and votes, which must not stand behind entries.
+    /// Heartbeats and votes, which must not queue behind entries.
     Urgent,
 }
 
 impl Outgoing {
-    /// `timeout` is how long votes and the like may take.
+    /// `timeout` applies to unary requests such as votes.
     pub(crate) fn new(
         peers: Peers,
         leader: watch::Receiver<Option<MemberId>>,
@@ -124,15 +124,16 @@ impl Way {
         }
     }
 
-    /// What openraft's search is answered with, if anything is known. A member that was not asked
-    /// for its vote in time, or was away, or is a learner, is asked where its log ends.
+    /// Determines the match point used to answer openraft's log probes locally, if possible. A peer
+    /// without a recorded vote response (it was late, down or a learner) is queried for its last
+    /// log id.
     async fn begin_search(&self, leader: Vote) -> Result<Search, OpenError> {
         let ballot = &self.shared.ballot;
         if ballot.common(leader, self.to).is_none()
             && let Some(question) = ballot.question(leader)
             && !is_same(self.ask_vote(question.clone()).await?.vote, leader)
         {
-            // It has not heard of this leader: it follows from here on.
+            // The peer does not know this leader yet. A heartbeat makes it follow.
             let (prev, entries, commit, traces) = (None, Vec::new(), None, Vec::new());
             let heartbeat = message::AppendRequest { vote: leader, prev, entries, commit, traces };
             self.ask(Request::Append(heartbeat)).await?;
@@ -198,7 +199,7 @@ impl NetTransferLeader<TypeConfig> for Way {
         };
         match self.ask(Request::Transfer(request)).await? {
             Reply::Transfer(TransferReply::Accepted) => Ok(Ok(())),
-            // The reason is for people; openraft only needs to know that the order was refused.
+            // The reason is only for logs; openraft just needs an error.
             Reply::Transfer(TransferReply::Refused(reason)) => Err(unreachable(&reason)),
             other => Err(unexpected(&other)),
         }
@@ -222,8 +223,8 @@ impl NetStreamAppend<TypeConfig> for Way {
 }
 
 impl Way {
-    /// One request after the other, ending when the input ends: openraft reads a heartbeat's
-    /// answers to their end.
+    /// Sends requests one at a time. The output ends with the input, because openraft drains a
+    /// heartbeat's response stream.
     fn append_each<'s>(
         &'s self,
         input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
@@ -238,9 +239,9 @@ impl Way {
             .boxed()
     }
 
-    /// A leader that no quorum answers only asks whether the other member still follows it. A
-    /// heartbeat would keep that one from standing for election, and from telling its clients that
-    /// there is no leader.
+    /// Sends a heartbeat. A leader without a quorum only checks whether the peer still follows it:
+    /// a real heartbeat would stop the peer from campaigning, and from reporting the loss of the
+    /// leader to its clients.
     async fn beat(
         &self,
         beat: message::AppendRequest,
@@ -257,11 +258,10 @@ impl Way {
         }
     }
 
-    /// Many requests under way, answers in order. The stream ends with its first error.
+    /// Pipelines requests and yields the replies in order. The stream ends at the first error.
     ///
-    /// The first request is taken before the connection is looked for: openraft pauses after an
-    /// error only while a request is being taken. Failing before that would make a busy loop of
-    /// each member that is down.
+    /// Takes the first request before connecting, because openraft applies its backoff only while
+    /// the input is polled. Failing earlier would busy-loop on every member that is down.
     fn append_pipelined<'s>(
         &'s mut self,
         mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -275,7 +275,7 @@ impl Way {
                 Ok(halves) => halves,
                 Err(error) => return Some(once(ready(Err(open_error(error)))).boxed()),
             };
-            // Ends with the receiver: sending then fails.
+            // The task exits once the receiver is gone, because sending then fails.
             let mut requests = once(ready(first)).chain(input);
             let (traced, to) = (self.shared.traced.clone(), self.to);
             let unanswered = Arc::new(Unanswered::default());
@@ -301,7 +301,7 @@ impl Way {
         once(opened).filter_map(ready).flatten().boxed()
     }
 
-    /// The answer to a request that only looks for the end of the follower's log, if it is known.
+    /// Answers a probe for the end of the follower's log locally, if the result is known.
     async fn answer_search(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -315,7 +315,7 @@ impl Way {
     }
 }
 
-/// A stream that openraft has dropped must not keep reading the log.
+/// Aborts the send task when openraft drops the stream, so that it stops reading the log.
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -334,7 +334,7 @@ fn append_request(request: AppendEntriesRequest<TypeConfig>) -> message::AppendR
     }
 }
 
-/// Begins the spans of sending those entries whose traces are recorded, and sends these along.
+/// Starts a replication span for each traced entry, and attaches the trace contexts to `request`.
 fn add_traces(
     request: &mut message::AppendRequest,
     to: MemberId,
@@ -358,7 +358,8 @@ fn append_result(reply: AppendReply) -> StreamAppendResult<TypeConfig> {
     }
 }
 
-/// A broken connection is worth an attempt at once, an unreachable member is not.
+/// Maps a transport error. openraft retries a broken connection immediately, and backs off from an
+/// unreachable member.
 fn open_error(error: PeerError) -> OpenError {
     match error {
         PeerError::Disconnected | PeerError::TimedOut => {
@@ -391,7 +392,7 @@ fn unexpected(reply: &Reply) -> OpenError {
         | Reply::Vacancy(_)
         | Reply::Confirm(_)
         | Reply::Call(_)
-        | Reply::Snapshot(_) => unreachable("a reply of another kind than the request"),
+        | Reply::Snapshot(_) => unreachable("unexpected reply type"),
     }
 }
 
@@ -446,7 +447,7 @@ mod tests {
         Outgoing::new(peers, leader, timeout, (&Pictures::new(1), &traced, &history)).way(to, lane)
     }
 
-    /// openraft pauses inside its stream of requests, so a client that takes none gets no pause.
+    /// openraft backs off inside its request stream, so the client must poll that stream.
     #[tokio::test]
     async fn a_member_that_is_down_costs_one_request_for_each_attempt() {
         let mut way = way(2, Lane::Replication);

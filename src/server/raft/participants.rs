@@ -1,23 +1,23 @@
-//! Which members take part in the group, so that others must still talk to them.
+//! Tracks the members that participate in the Raft group and must stay connected.
 //!
-//! Raft's membership follows the membership list, so a member that is off the list may still be
-//! needed: to acknowledge its own removal, or to vote if the leader dies meanwhile. And a new
-//! membership counts from the moment it is in the log, but can be lost until it is committed.
+//! The Raft membership lags the member list, so a removed member may still be needed to acknowledge
+//! its own removal, or to vote if the leader fails in between. Also, a new membership takes effect
+//! when it is appended, but can be lost until it commits.
 
 use std::collections::BTreeSet;
 
 use super::{OpenMetrics, type_config::OpenMembership};
 use base::{sync::watch, types::MemberId};
 
-/// Keeps the set of participants up to date.
+/// Publishes the set of participants.
 pub(crate) struct Participants {
     shown: watch::Sender<BTreeSet<MemberId>>,
-    /// Index of the newest membership that has been seen, and whether it had been applied then.
+    /// Index of the last membership observed, and whether it was applied at that time.
     seen: Option<(u64, bool)>,
 }
 
 impl Participants {
-    /// Begins with the membership that the state holds, if it holds one.
+    /// Starts from the applied membership, if any.
     pub(crate) fn new(
         applied: Option<&OpenMembership>,
     ) -> (Participants, watch::Receiver<BTreeSet<MemberId>>) {
@@ -29,7 +29,7 @@ impl Participants {
         let Some(id) = metrics.membership_config.log_id() else { return };
         let is_applied = metrics.last_applied.as_ref().is_some_and(|applied| applied >= id);
         let seen = (id.index(), is_applied);
-        // Looked at very often, changed hardly ever.
+        // Called very often, but the membership rarely changes.
         if self.seen != Some(seen) {
             self.seen = Some(seen);
             self.take(ids(metrics.membership_config.membership()), is_applied);

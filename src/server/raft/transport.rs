@@ -1,9 +1,9 @@
-//! The connections between members.
+//! The peer transport.
 //!
-//! A member dials one connection per lane to each other member, the one for snapshots only while it
-//! sends one; what it asks and what it is asked never share a connection. The [`Gate`] judges which
-//! members are let in; what those ask goes to the [`Handler`]. Nothing is ever sent twice: a
-//! request whose connection ends fails, and its caller decides.
+//! A member dials one connection per lane to each peer; the snapshot connection exists only during
+//! a transfer. Outgoing and incoming requests never share a connection. The [`PeerFilter`] decides
+//! which members are admitted, and their requests go to the [`Handler`]. The transport never
+//! retries: a request fails if its connection closes, and the caller decides what to do.
 
 mod accept;
 mod addresses;
@@ -64,44 +64,44 @@ use base::{
     types::{ClusterId, MemberId},
 };
 
-/// What identifies this member.
+/// The identity of the local member.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub member: MemberId,
-    /// Made with the data directory.
+    /// Generated with the data directory.
     pub incarnation: u64,
-    /// The Raft group; there is one now, number 0.
+    /// The Raft group; currently always 0.
     pub group: u32,
 }
 
 pub struct Options {
     pub identity: Identity,
     pub network: Arc<dyn Network>,
-    /// For peer URLs with TLS; those fail without it.
+    /// Required for peer URLs with TLS.
     pub tls: Option<Tls>,
     pub gate: Arc<dyn Gate>,
-    /// A connection with unanswered requests and no sign of life for this long is closed. About one
-    /// election timeout; [`Peers::be_patient`] changes it.
+    /// A connection with pending requests and no activity for this long is closed. About 1 election
+    /// timeout; see also [`Peers::set_idle_timeout`].
     pub dead_after: Duration,
-    /// No larger message is sent or received:
-    /// [`PAYLOAD_BYTES_MAX`](super::frame::PAYLOAD_BYTES_MAX) unless requests may be larger than
-    /// that. The same on all members.
+    /// Maximum message size in both directions:
+    /// [`PAYLOAD_BYTES_MAX`](super::frame::PAYLOAD_BYTES_MAX), unless requests may be larger. Must
+    /// be the same on all members.
     pub payload_bytes_max: usize,
     pub formats: Formats,
-    /// For the randomness of pauses between dials.
+    /// Seed for the dial backoff jitter.
     pub seed: u64,
 }
 
-/// The state of the urgent connection to a member.
+/// The state of the control connection to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// Being dialled, for the first time or after it was up.
+    /// Connecting or reconnecting.
     Dialling,
     Up {
         since: Instant,
     },
-    /// The last dial failed. More are made until one succeeds.
+    /// The last dial failed; retries continue.
     Down {
         since: Instant,
         error: PeerError,
@@ -117,7 +117,7 @@ impl Link {
     }
 }
 
-/// Handle to the connections; clones share them.
+/// Handle to the peer transport. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
     shared: Arc<Shared>,
@@ -128,15 +128,15 @@ struct Shared {
     patience: Patience,
     peers: Mutex<BTreeMap<MemberId, Peer>>,
     incoming: Incoming,
-    /// At most one line a second about connections that come to nothing.
+    /// Limits logging of failed handshakes to 1 line per second.
     strangers: Seldom,
-    /// Notified whenever an urgent connection comes up.
+    /// Notified whenever a control connection is established.
     established: Arc<Notify>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
-/// Another member, as seen from here.
+/// The outgoing connections to one peer.
 struct Peer {
     addresses: Arc<Addresses>,
     urgent: mpsc::Sender<control::Pending>,
@@ -144,13 +144,13 @@ struct Peer {
     link: watch::Receiver<Link>,
     round_trips: RoundTrips,
     wakes: [Arc<Notify>; 2],
-    /// Ends the lanes at once.
+    /// Stops the lanes immediately.
     stop: CancellationToken,
 }
 
-/// A port that is open and not served yet.
+/// A bound listener that is not serving yet.
 pub struct Bound {
-    /// With the port that the system chose for port 0.
+    /// Has the actual port if port 0 was requested.
     pub url: PeerUrl,
     listener: Box<dyn Listener>,
 }
@@ -172,12 +172,12 @@ impl Peers {
         Peers { shared: Arc::new(shared) }
     }
 
-    /// The formats that this member knows, and those that it may be sent.
+    /// Returns this member's supported and persisted formats.
     pub(super) fn formats(&self) -> Formats {
         self.shared.options.formats.clone()
     }
 
-    /// Opens the port of a peer URL.
+    /// Binds a listener to a peer URL.
     pub async fn bind(&self, url: &PeerUrl) -> io::Result<Bound> {
         if url.tls && self.shared.options.tls.is_none() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "no TLS is configured"));
@@ -187,15 +187,15 @@ impl Peers {
         Ok(Bound { url: PeerUrl { tls: url.tls, address }, listener })
     }
 
-    /// Lets members in at that port.
+    /// Starts accepting peer connections on `bound`.
     pub fn serve(&self, bound: Bound, handler: Arc<dyn Handler>) {
         let shared = Arc::clone(&self.shared);
         let tls = bound.url.tls;
         self.shared.tasks.spawn(accept::run(shared, bound.listener, tls, handler));
     }
 
-    /// Where the member can be reached; its addresses are tried in turn. Connections that are up
-    /// stay. This member's own id is ignored.
+    /// Sets a member's advertised addresses, which are tried in order. Established connections are
+    /// kept. The local member is ignored.
     pub fn set_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
         if member == self.shared.options.identity.member || self.shared.stop.is_cancelled() {
             return;
@@ -214,7 +214,7 @@ impl Peers {
         }
     }
 
-    /// Where else the member may be, for as long as it can't be reached where it is listed.
+    /// Sets addresses to try while the member is unreachable at its advertised ones.
     pub(crate) fn set_other_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
         if let Some(peer) = self.shared.peers().get(&member)
             && peer.addresses.add(addresses)
@@ -223,7 +223,7 @@ impl Peers {
         }
     }
 
-    /// The same for addresses at which other members have reached it.
+    /// Sets further fallback addresses, at which other members have reached the member.
     pub(crate) fn set_reported_addresses(&self, member: MemberId, addresses: Vec<PeerUrl>) {
         if let Some(peer) = self.shared.peers().get(&member)
             && peer.addresses.report(addresses)
@@ -232,23 +232,23 @@ impl Peers {
         }
     }
 
-    /// Where the member was reached last, and where it is listed.
+    /// Returns the address last used to reach the member, and its advertised addresses.
     pub(crate) fn known_addresses(&self, member: MemberId) -> Vec<PeerUrl> {
         self.shared.peers().get(&member).map(|peer| peer.addresses.known()).unwrap_or_default()
     }
 
-    /// Where the member was reached last, if it is not listed there.
+    /// Returns the address last used to reach the member, unless it is an advertised one.
     pub(crate) fn found_at(&self, member: MemberId) -> Option<PeerUrl> {
         self.shared.peers().get(&member).and_then(|peer| peer.addresses.found())
     }
 
-    /// Whether the member, and no other, answers at this address.
+    /// Returns whether exactly this member is listening at `url`.
     pub(crate) async fn answers_at(&self, member: MemberId, url: &PeerUrl) -> bool {
         self.shared.dialer(member, Lane::Urgent, Arc::default()).knock(url).await
     }
 
-    /// Closes all connections to and from the member. It may dial again: the [`Gate`] judges it
-    /// then.
+    /// Closes all connections to and from the member. If it dials again, the [`PeerFilter`] decides
+    /// whether to admit it.
     pub fn remove(&self, member: MemberId) {
         if let Some(peer) = self.shared.peers().remove(&member) {
             peer.stop.cancel();
@@ -257,7 +257,7 @@ impl Peers {
         self.shared.incoming.close(member);
     }
 
-    /// When the urgent connection to the member came up; `None` while it is down.
+    /// Returns when the control connection was established, or `None` if it is down.
     pub fn connected(&self, member: MemberId) -> Option<Instant> {
         match self.link(member).map(|link| link.borrow().clone()) {
             Some(Link::Up { since }) => Some(since),
@@ -265,35 +265,36 @@ impl Peers {
         }
     }
 
-    /// The members to which the urgent connection is up.
+    /// Returns the members whose control connection is up.
     pub(crate) fn connected_members(&self) -> Vec<MemberId> {
         let peers = self.shared.peers();
         let up = peers.iter().filter(|(_, peer)| matches!(*peer.link.borrow(), Link::Up { .. }));
         up.map(|(id, _)| *id).collect()
     }
 
-    /// Returns once an urgent connection has come up since the last return. For one caller only.
+    /// Waits until a control connection has been established since the last call. Supports only one
+    /// waiter.
     pub(crate) async fn next_connection(&self) {
         self.shared.established.notified().await;
     }
 
-    /// The state of the urgent connection to the member, and its changes.
+    /// Subscribes to the state of the member's control connection.
     pub fn link(&self, member: MemberId) -> Option<watch::Receiver<Link>> {
         self.shared.peers().get(&member).map(|peer| peer.link.clone())
     }
 
-    /// The usual round trip to the member; `None` while it is not known.
+    /// Returns the median round-trip time to the member, if known.
     pub fn round_trip(&self, member: MemberId) -> Option<Duration> {
         let round_trips = self.shared.peers().get(&member).map(|peer| peer.round_trips.clone())?;
         self.connected(member).and_then(|_| round_trips.usual())
     }
 
-    /// How long a connection may be silent from now on.
+    /// Changes the idle timeout of connections.
     pub fn be_patient(&self, dead_after: Duration) {
         self.shared.patience.set(dead_after);
     }
 
-    /// Asks over the urgent lane. Any number of requests can be under way.
+    /// Sends a request on the control lane. Requests may be concurrent.
     pub async fn request(
         &self,
         to: MemberId,
@@ -322,7 +323,7 @@ impl Peers {
         }
     }
 
-    /// An opaque request of the layer above.
+    /// Sends an opaque request for the layer above.
     pub async fn call(
         &self,
         to: MemberId,
@@ -334,7 +335,7 @@ impl Peers {
         Ok(reply)
     }
 
-    /// A new stream of append requests to the member, in place of the one before.
+    /// Opens an append stream to the member, replacing the previous one.
     pub async fn append_stream(
         &self,
         to: MemberId,
@@ -345,9 +346,9 @@ impl Peers {
         opened.await.unwrap_or(Err(PeerError::Stopped))
     }
 
-    /// Sends a snapshot and waits until it is installed there, or `cancel` is done. With a `name`
-    /// the other side keeps what has arrived for a while, and `chunks` is told what it has, to go
-    /// on from there.
+    /// Sends a snapshot, and waits until the peer has installed it or `cancel` completes. With a
+    /// non-zero `id` the transfer is resumable: the peer retains partial data for a while, and
+    /// `chunks` receives its progress.
     pub async fn send_snapshot<S>(
         &self,
         to: MemberId,
@@ -368,7 +369,7 @@ impl Peers {
         }
     }
 
-    /// Closes every connection and every port, and waits until all is quiet.
+    /// Closes all connections and listeners, and waits for their tasks to exit.
     pub async fn shutdown(&self) {
         self.shared.stop.cancel();
         self.shared.peers().clear();
@@ -390,15 +391,14 @@ impl Peers {
 }
 
 impl Peer {
-    /// Has the member dialled now: it has shown that it is there.
+    /// Redials immediately, because the peer is likely to be reachable.
     fn wake(&self) {
         self.wakes.iter().for_each(|wake| wake.notify_one());
     }
 }
 
 impl Shared {
-    /// A panic elsewhere is no reason to panic here: each change under the lock is one insertion or
-    /// removal.
+    /// Ignores poisoning: every change under the lock is a single insert or remove.
     fn peers(&self) -> MutexGuard<'_, BTreeMap<MemberId, Peer>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }

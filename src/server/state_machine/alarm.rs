@@ -1,7 +1,7 @@
-//! What alarms forbid, and the commands that activate and deactivate them.
+//! The Alarm command, and enforcement of active alarms.
 //!
-//! Only the replicated table counts when a command is applied. Whether a member is short of space
-//! is checked where requests come in, since members differ in that.
+//! Only the replicated alarm table is consulted at apply time. Free space differs between members,
+//! so it is checked at admission.
 
 use super::{
     Failure, Rejection, Reply,
@@ -23,10 +23,10 @@ use base::{
     types::{MemberId, RequestKind},
 };
 
-/// Refuses what an active alarm forbids, before all other checks, as in etcd.
+/// Rejects operations that an active alarm forbids. As in etcd, this precedes the other checks.
 pub(super) fn check(alarms: &Alarms, operation: &Operation) -> Result<(), Rejection> {
     let (is_corrupt, is_full) = (alarms.has(Kind::CORRUPT), alarms.has(Kind::NO_SPACE));
-    // The usual case: no transaction needs to be searched.
+    // Fast path: avoids inspecting transactions.
     if !is_corrupt && !is_full {
         return Ok(());
     }
@@ -39,8 +39,8 @@ pub(super) fn check(alarms: &Alarms, operation: &Operation) -> Result<(), Reject
     }
 }
 
-/// Whether a transaction is refused if space runs out: it puts something in either branch, and is
-/// not the one by which Kubernetes agrees on what to compact.
+/// Returns whether NOSPACE rejects `txn`: it has a put in either branch, and is not Kubernetes'
+/// compaction transaction.
 pub fn txn_takes_space(txn: &TxnRequest) -> bool {
     puts(txn) && !is_kubernetes_compaction(txn)
 }
@@ -53,14 +53,15 @@ fn puts(txn: &TxnRequest) -> bool {
     })
 }
 
-/// The key by whose version the API servers agree on which of them compacts.
+/// The key whose version Kubernetes API servers use to decide which of them compacts.
 pub const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
 /// Digits of the largest revision.
 const REVISION_DIGITS_MAX: usize = 19;
 
-/// `if version(compact_rev_key) == n then put compact_rev_key <revision> else get compact_rev_key`:
-/// without it no API server compacts, and a full store would stay full.
+/// Matches `if version(compact_rev_key) == n then put compact_rev_key <revision> else get
+/// compact_rev_key`. If it were rejected, no API server could compact and a full store would stay
+/// full.
 fn is_kubernetes_compaction(txn: &TxnRequest) -> bool {
     let (Some(if_version), Some(then_put)) = (only(&txn.compare), only(&txn.success)) else {
         return false;
@@ -96,7 +97,7 @@ fn only<T>(items: &[T]) -> Option<&T> {
     }
 }
 
-/// Answers with the alarm that was activated or deactivated, or with none if there was none.
+/// Replies with the alarm that was activated or deactivated, if any.
 impl Replicated for AlarmRequest {
     const ABOUT: About = About::cluster(Some(RequestKind::Alarm));
 

@@ -1,5 +1,5 @@
-//! Applying one command: an active alarm, the caller's permissions and the command itself may each
-//! refuse it, and then nothing has changed.
+//! Applies one command. An active alarm, the permission check or the command's own validation may
+//! reject it, in which case nothing changes.
 
 use super::{
     Failure, Rejection, Reply, alarm,
@@ -14,7 +14,7 @@ use crate::{
 };
 use base::proto::{command::Command, mvccpb::Event};
 
-/// What carrying out a command did, besides changing rows.
+/// The side effects of a command, other than its row changes.
 pub(super) struct Effects {
     pub(super) reply: Reply,
     pub(super) events: Vec<Event>,
@@ -38,7 +38,7 @@ impl Effects {
         }
     }
 
-    /// What members agree on has changed.
+    /// Reports a change to the membership or a cluster-wide setting.
     pub(super) fn of_members() -> Effects {
         Effects { members_changed: true, ..Effects::done() }
     }
@@ -48,7 +48,7 @@ impl Effects {
     }
 }
 
-/// Carries out a command on a state, and updates that.
+/// Applies `command` to `state`. The outer error is fatal; the inner one is the command's reply.
 pub(super) fn apply(
     state: State<'_, '_>,
     command: Command,
@@ -66,11 +66,12 @@ fn admit(state: State<'_, '_>, command: Command) -> Result<Effects, Failure> {
         alarm::check(state.alarms, operation)?;
     }
     judge(state.batch, state.rules, &command)?;
-    let malformed = Rejection::Malformed("a command without an operation");
+    let malformed = Rejection::Malformed("command has no operation");
     carry_out(command.operation.ok_or(malformed)?, state)
 }
 
-/// Checks the caller against the state that the command is applied to, whichever member let it in.
+/// Authorizes the caller against the state at apply time, regardless of which member admitted the
+/// request.
 fn judge(batch: &Batch<'_>, rules: &Rules, command: &Command) -> Result<(), Failure> {
     if !rules.state().enabled {
         return Ok(());

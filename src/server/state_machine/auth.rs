@@ -1,6 +1,6 @@
-//! Changing users, roles and permissions, and switching authentication on and off.
+//! Auth commands: users, roles, permissions, and enabling or disabling authentication.
 //!
-//! Each change makes a new auth revision; enabling authentication does not, as in etcd.
+//! As in etcd, every change except AuthEnable increments the auth revision.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl State<'_, '_> {
         self.rules.state().enabled
     }
 
-    /// Puts the rows of a new auth revision in force.
+    /// Increments the auth revision and reloads the rules.
     fn change_rules(self, changes: Vec<Change>) -> Result<Effects, Failure> {
         let table::State { enabled, revision } = self.rules.state();
         table::State { enabled, revision: revision + 1 }.put(self.batch);
@@ -77,8 +77,7 @@ impl Replicated for AuthDisableRequest {
     }
 }
 
-/// The member that proposes this has checked the password, at an auth revision that must still be
-/// the newest.
+/// The proposer has verified the password at `auth_revision`, which must still be current.
 impl Replicated for Authenticate {
     const ABOUT: About = About::store(RequestKind::Authenticate, Space::Outside, Right::Judged);
 
@@ -157,7 +156,7 @@ impl Replicated for AuthUserGrantRoleRequest {
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let mut user = user(state.batch, &self.user)?;
-        // The root role means the same whether or not it exists.
+        // The root role can be granted even if it was never created.
         if self.role != ROOT {
             role(state.batch, &self.role)?;
         }
@@ -201,7 +200,7 @@ impl Replicated for AuthRoleAddRequest {
     }
 }
 
-/// Also takes the role from all users.
+/// Also revokes the role from all users.
 impl Replicated for AuthRoleDeleteRequest {
     const ABOUT: About = About::users(RequestKind::AuthRoleDelete);
 
@@ -220,7 +219,7 @@ impl Replicated for AuthRoleDeleteRequest {
     }
 }
 
-/// A permission for exactly the same keys is replaced.
+/// Replaces an existing permission on exactly the same range.
 impl Replicated for AuthRoleGrantPermissionRequest {
     const ABOUT: About = About::users(RequestKind::AuthRoleGrantPermission);
 
@@ -267,14 +266,14 @@ fn role(rows: &dyn Rows, name: &str) -> Result<Role, Failure> {
     Ok(table::role(rows, name)?.ok_or(Rejection::RoleNotFound)?)
 }
 
-/// Returns whether the user had the role.
+/// Removes a role from `user`. Returns whether it was granted.
 fn take_role(user: &mut User, name: &str) -> bool {
     let before = user.roles.len();
     user.roles.retain(|role| role != name);
     user.roles.len() != before
 }
 
-/// The hash that the proposing member has made; the error for an unreadable one is etcd's.
+/// Decodes the password hash computed by the proposer. The error for invalid input matches etcd's.
 fn password(hashed: &str) -> Result<Bytes, Rejection> {
     let hash = STANDARD.decode(hashed).map_err(|_| Rejection::NoPasswordUser)?;
     Ok(hash.into())

@@ -1,4 +1,4 @@
-//! The rules of authentication as this member has applied them, for readers.
+//! In-memory cache of the applied auth rules, for the read path.
 
 use std::sync::Arc;
 
@@ -10,29 +10,29 @@ use crate::{
     storage::{self, Storage},
 };
 
-/// The rules in force, kept in memory so that a read need not look them up. Clones share them.
+/// Caches the active auth rules, so that reads need not load them from the store. Cheap to clone.
 ///
-/// They are withdrawn before the state changes and provided again once it has changed. So if a
-/// caller takes a view and then finds rules without authentication, no user was required when that
-/// view was taken, or none is by now.
+/// The cache is invalidated before the stored rules change and refilled afterwards. So if a caller
+/// opens a view and then sees authentication disabled here, it was disabled either when the view
+/// was opened or since.
 #[derive(Clone, Default)]
 pub struct InForce(Arc<ArcSwapOption<Rules>>);
 
 impl InForce {
-    /// To be called before the stored rules change.
+    /// Must be called before the stored rules change.
     pub(crate) fn withdraw(&self) {
         self.0.store(None);
     }
 
-    /// To be called once they have changed.
+    /// Must be called after the stored rules have changed.
     pub(crate) fn settle(&self, rules: Arc<Rules>) {
         self.0.store(Some(rules));
     }
 
-    /// The newest rules.
+    /// Returns the latest rules.
     ///
     /// # Errors
-    /// This member's store can't be read.
+    /// Fails if the store cannot be read.
     pub fn now(&self, storage: &Storage) -> Result<Arc<Rules>, storage::Error> {
         match self.0.load_full() {
             Some(rules) => Ok(rules),
@@ -40,10 +40,10 @@ impl InForce {
         }
     }
 
-    /// The rules of a view; `None` if every caller may read all of it.
+    /// Returns the rules for `view`, or `None` if no permission check is needed.
     ///
     /// # Errors
-    /// This member's store can't be read.
+    /// Fails if the store cannot be read.
     pub fn of(&self, view: &View) -> Result<Option<Arc<Rules>>, storage::Error> {
         let newest = self.0.load();
         if newest.as_ref().is_some_and(|rules| !rules.state().enabled) {

@@ -1,5 +1,6 @@
-//! What a command is. Its message is in `proto/orrery/command.proto`, everything else in one `impl
-//! Replicated` next to its subject; the compiler reports a missing one.
+//! The command trait and its dispatch. A command consists of a message in
+//! `proto/orrery/command.proto` and one `impl Replicated` in the module of its subject. A missing
+//! impl is a compile error.
 
 use std::sync::Arc;
 
@@ -24,78 +25,79 @@ use base::{
     types::{Format, RequestKind},
 };
 
-/// A command that every member carries out.
+/// A command that is replicated through the Raft log.
 pub(super) trait Replicated: Sized {
     const ABOUT: About;
 
-    /// The format of this very command. A command that gains a field, or another meaning, names the
-    /// newer format where it uses them: an older release would skip the field without notice.
+    /// Returns the format that this instance requires. A command that gains a field or a new
+    /// meaning must return the newer format when it uses them, because an older release would
+    /// silently ignore the field.
     fn format(&self) -> Format {
         Self::ABOUT.format
     }
 
-    /// Makes all checks before the first change, so a refused command leaves nothing in the batch.
+    /// Applies the command. All checks must precede the first change, so that a rejected command
+    /// leaves the batch untouched.
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure>;
 }
 
-/// The state that the previous commands have left, which each command updates.
+/// The mutable state that a command is applied to.
 pub(super) struct State<'a, 'b> {
-    /// The rows, with the changes that are still to be written.
+    /// The store, including changes not yet written.
     pub(super) batch: &'a mut Batch<'b>,
     pub(super) head: &'a mut Head,
     pub(super) alarms: &'a mut Alarms,
     pub(super) rules: &'a mut Arc<Rules>,
     pub(super) standby: &'a mut Standby,
     pub(super) accounting: &'a mut Accounting,
-    /// Index of the entry that holds the command.
+    /// Log index of the command.
     pub(super) index: u64,
 }
 
-/// What must be known about a command before it is carried out.
+/// Properties of a command that are needed before it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct About {
-    /// The name under which it is counted and timed; `None` for what etcd does not time either:
-    /// changes of the membership.
+    /// The metrics label; `None` for membership changes, which etcd does not time either.
     pub kind: Option<RequestKind>,
     pub(super) reach: Reach,
     pub(super) space: Space,
     pub(super) right: Right,
-    /// The oldest format whose programs carry the command out in the same way.
+    /// The oldest format whose releases apply the command identically.
     pub format: Format,
 }
 
-/// Which members carry it out: completely, or not at all. Commands that members without keys carry
-/// out use nothing that those don't have.
+/// The members that apply a command. A member applies it fully or not at all, so commands that
+/// witnesses apply must use only tables that witnesses store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
     /// All members.
     Cluster,
-    /// Members that hold keys.
+    /// Members that store keys.
     Keys,
 }
 
-/// What it may do to keys and leases, which alarms can forbid.
+/// A command's effect on the space used by keys and leases, for alarm checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Space {
     Takes,
     TakesNone,
-    /// It does not touch them.
+    /// The command is not subject to alarms.
     Outside,
 }
 
-/// Which callers may ask for it while authentication is enabled.
+/// The permission that a command requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Right {
-    /// Callers that may write the keys that it names (`permission.rs`).
+    /// Write permission on the affected keys (see `permission.rs`).
     ToKeys,
     User,
     Root,
-    /// Members propose it, or the edge has checked the caller.
+    /// None at apply time: the command is internal, or the API layer has authorized it.
     Judged,
 }
 
 impl About {
-    /// About connected clusters. They hold secrets and keys, so witnesses pass over them.
+    /// For migration commands. They carry credentials and keys, so witnesses skip them.
     pub(super) const CONNECTIONS: About =
         About { reach: Reach::Keys, format: Format::CONNECTS, ..About::cluster(None) };
 
@@ -103,17 +105,17 @@ impl About {
         About { format: command.format(), ..C::ABOUT }
     }
 
-    /// About keys, leases and tokens.
+    /// For commands on keys, leases and tokens.
     pub(super) const fn store(kind: RequestKind, space: Space, right: Right) -> About {
         About { kind: Some(kind), reach: Reach::Keys, space, right, format: Format::FIRST }
     }
 
-    /// About users and roles.
+    /// For commands on users and roles.
     pub(super) const fn users(kind: RequestKind) -> About {
         About::store(kind, Space::Outside, Right::Root)
     }
 
-    /// About members, and what they agree on.
+    /// For commands on the membership and cluster-wide settings.
     pub(super) const fn cluster(kind: Option<RequestKind>) -> About {
         let (reach, space, right) = (Reach::Cluster, Space::Outside, Right::Judged);
         About { kind, reach, space, right, format: Format::FIRST }
@@ -128,7 +130,7 @@ macro_rules! commands {
             }
         }
 
-        /// The name of a command in spans and logs.
+        /// Returns the command's name for spans and logs.
         pub fn name_of(operation: &Operation) -> &'static str {
             match operation {
                 $(Operation::$command(_) => $name,)*
@@ -148,18 +150,18 @@ macro_rules! commands {
 
 base::each_command!(commands);
 
-/// A command of a member's own that enters the log without the proposer, which alone knows whether
-/// all members can carry out a newer one.
+/// Builds an internal command that is appended to the log without going through the proposer. It
+/// must have the first format, since only the proposer checks that all members support a newer one.
 ///
 /// # Panics
-/// If some release does not know it: that would split the members' data.
+/// Panics if some release does not support the operation, as members would diverge.
 pub fn known_to_every_release(operation: Operation) -> Command {
     assert_eq!(about(&operation).format, Format::FIRST, "{} is newer", name_of(&operation));
     Command { operation: Some(operation), by_member: true, ..Command::default() }
 }
 
 impl State<'_, '_> {
-    /// Refuses changes that would exceed a storage limit.
+    /// Rejects changes that would exceed a prefix quota.
     pub(super) fn check_limits<'a>(
         &self,
         changes: impl FnOnce() -> Changes<'a>,
@@ -168,7 +170,7 @@ impl State<'_, '_> {
         prefix_quota::enforce((self.batch, *self.head), (set, usage), changes)
     }
 
-    /// Makes the changes of one revision, which can no longer be refused.
+    /// Writes one revision. The command must not be rejected from here on.
     pub(super) fn edit(
         self,
         change: impl FnOnce(&mut Edit<'_, '_>) -> Result<(Reply, Vec<lease::Change>), Failure>,
@@ -183,7 +185,7 @@ impl State<'_, '_> {
     }
 }
 
-/// Does nothing in a release build.
+/// Failpoint hook; a no-op in release builds.
 fn reuse_revision(_head: &mut Head, _before: base::types::Revision) {
     fail::fail_point!("revision-reused", _head.revision.get() % 100 == 0, |_| {
         _head.revision = _before;
@@ -194,7 +196,7 @@ fn reuse_revision(_head: &mut Head, _before: base::types::Revision) {
 mod tests {
     use super::*;
 
-    /// The commands that every release carries out.
+    /// The commands that every release supports.
     const FIRST: &str = "put delete_range txn compact lease_grant lease_revoke lease_checkpoint \
         bootstrap member_add member_remove member_update member_promote member_publish \
         auth_enable auth_disable authenticate user_add user_delete user_change_password \
@@ -202,8 +204,8 @@ mod tests {
         role_revoke_permission alarm cluster_version_set downgrade_set force_new_cluster \
         account_set timing_set";
 
-    /// Members of earlier releases skip a command that they don't know. One that was proposed to
-    /// them would split the data for good.
+    /// Older releases skip unknown commands, so proposing one to them would cause permanent
+    /// divergence.
     #[test]
     fn a_newer_command_has_a_newer_format() {
         macro_rules! of_the_first_format {

@@ -1,4 +1,4 @@
-//! Putting and deleting keys, with the leases that they are attached to, and compacting them.
+//! The Put, DeleteRange and Compact commands, including lease attachment.
 
 use bytes::Bytes;
 
@@ -56,7 +56,7 @@ impl Replicated for CompactionRequest {
 
 pub(super) fn check_put(rows: &dyn Rows, head: Head, request: &PutRequest) -> Result<(), Failure> {
     if request.key.is_empty() {
-        return Err(Rejection::Malformed("a put without a key").into());
+        return Err(Rejection::Malformed("put has no key").into());
     }
     if let Some(id) = LeaseId::from_wire(request.lease)
         && lease::table::get(rows, id)?.is_none()
@@ -97,7 +97,7 @@ pub(super) fn put(
     Ok(PutResponse { header: header(edit.head()), prev_kv })
 }
 
-/// Writes a version as another store has it.
+/// Writes a version with the metadata it has in another store.
 pub(super) fn put_as(edit: &mut Edit<'_, '_>, kv: KeyValue, previous: Option<Version>) {
     let (old_lease, lease) = (previous.and_then(|it| it.lease), LeaseId::from_wire(kv.lease));
     reattach(edit, &kv.key, old_lease, lease);
@@ -133,7 +133,7 @@ pub(super) fn delete_range(
         let changes: Vec<_> = versions.iter().map(|version| version.at).collect();
         prev_kvs = mvcc::read_all(&changes, edit.rows(), Caching::Fill)?;
     }
-    let deleted = i64::try_from(keys.len()).expect("keys fit into memory");
+    let deleted = i64::try_from(keys.len()).expect("key count fits in i64");
     for (key, version) in keys.into_iter().zip(versions) {
         delete(edit, key, version.lease);
     }
@@ -148,7 +148,7 @@ pub(super) fn delete(edit: &mut Edit<'_, '_>, key: Bytes, lease: Option<LeaseId>
     edit.delete(key);
 }
 
-/// A header with only the revision: the edge knows the rest.
+/// Returns a header with only the revision set; the API layer fills in the rest.
 pub(super) fn header(head: Head) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: head.revision.get(), ..ResponseHeader::default() })
 }

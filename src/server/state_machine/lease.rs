@@ -14,19 +14,19 @@ use base::{
     types::{LeaseId, RequestKind},
 };
 
-/// The proposing member has chosen the id and raised the time to the allowed minimum.
+/// The proposer has already chosen the id and raised the TTL to the minimum.
 impl Replicated for LeaseGrantRequest {
     const ABOUT: About = About::store(RequestKind::LeaseGrant, Space::Takes, Right::User);
 
     fn carry_out(self, State { batch, head, .. }: State<'_, '_>) -> Result<Effects, Failure> {
         let (id, ttl_secs) = (LeaseId::from_wire(self.id), self.ttl);
-        let id = id.ok_or(Rejection::Malformed("a lease without an id"))?;
+        let id = id.ok_or(Rejection::Malformed("lease has no id"))?;
         match u64::try_from(ttl_secs) {
             Ok(secs) if secs > TTL_MAX.as_secs() => {
                 return Err(Rejection::LeaseTtlTooLarge(ttl_secs).into());
             }
             Ok(1..) => {}
-            Ok(0) | Err(_) => return Err(Rejection::Malformed("a lease without time").into()),
+            Ok(0) | Err(_) => return Err(Rejection::Malformed("lease has no TTL").into()),
         }
         if table::get(batch, id)?.is_some() {
             return Err(Rejection::LeaseExists(id).into());
@@ -43,15 +43,15 @@ impl Replicated for LeaseGrantRequest {
     }
 }
 
-/// Deletes the keys of the lease in order, all in one revision, and the lease.
+/// Deletes the lease and its keys, in key order and in a single revision.
 impl Replicated for LeaseRevokeRequest {
     const ABOUT: About = About::store(RequestKind::LeaseRevoke, Space::TakesNone, Right::ToKeys);
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let id = LeaseId::from_wire(self.id);
-        let id = id.ok_or(Rejection::Malformed("a revocation without an id"))?;
+        let id = id.ok_or(Rejection::Malformed("revoke has no lease id"))?;
         let attached = table::keys(state.batch, id)?;
-        // Only a lease that exists has keys, so most revocations need one search instead of two.
+        // A lease with keys must exist, which saves most revokes a second lookup.
         if attached.is_empty() {
             table::get(state.batch, id)?.ok_or(Rejection::LeaseNotFound(id))?;
         }
@@ -63,8 +63,7 @@ impl Replicated for LeaseRevokeRequest {
     }
 }
 
-/// Records the remaining time of leases. Those that are gone by now are skipped; as in etcd, a
-/// remaining time of 0 stands for the full time.
+/// Records remaining TTLs, skipping leases that no longer exist. As in etcd, 0 means the full TTL.
 impl Replicated for LeaseCheckpointRequest {
     const ABOUT: About = About::store(RequestKind::LeaseCheckpoint, Space::Outside, Right::Judged);
 

@@ -1,4 +1,4 @@
-//! Founding a cluster, and changing its members.
+//! Cluster bootstrap and membership commands.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use base::{
     types::{ClusterId, MemberId, RequestKind},
 };
 
-/// Founds the cluster, once: every founding member may propose it, and the first one counts.
+/// Every initial member may propose this; only the first proposal takes effect.
 impl Replicated for Bootstrap {
     const ABOUT: About = About::cluster(None);
 
@@ -31,7 +31,7 @@ impl Replicated for Bootstrap {
         }
         let ids: BTreeSet<u64> = self.members.iter().map(|member| member.id).collect();
         if ids.is_empty() || ids.contains(&0) || ids.len() != self.members.len() {
-            return Err(Rejection::Malformed("founding members need ids of their own").into());
+            return Err(Rejection::Malformed("initial members need unique ids").into());
         }
         table::put_cluster(batch, ClusterId(self.cluster_id));
         for member in self.members {
@@ -47,7 +47,7 @@ impl Replicated for MemberAdd {
     fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
         let member = match self.member {
             Some(member) if member.id != 0 => member,
-            Some(_) | None => return Err(Rejection::Malformed("a member without an id").into()),
+            Some(_) | None => return Err(Rejection::Malformed("member has no id").into()),
         };
         read(batch)?.check_add(&member, self.max_learners, self.strict)?;
         change(batch, Row { member, incarnation: None })
@@ -86,7 +86,7 @@ impl Replicated for MemberPromoteRequest {
     }
 }
 
-/// A member publishes itself at each start, so this mostly changes nothing.
+/// A member publishes its attributes on every start, so this is usually a no-op.
 impl Replicated for MemberPublish {
     const ABOUT: About = About::cluster(Some(RequestKind::ClusterMemberAttrSet));
 
@@ -113,7 +113,7 @@ impl Replicated for MemberPublish {
     }
 }
 
-/// Leaves the list with one member, a voter. Doing so again changes nothing.
+/// Reduces the membership to a single voter. Idempotent.
 impl Replicated for ForceNewCluster {
     const ABOUT: About = About::cluster(None);
 
@@ -123,7 +123,7 @@ impl Replicated for ForceNewCluster {
     ) -> Result<Effects, Failure> {
         let member = match self.member {
             Some(member) if member.id != 0 => member,
-            Some(_) | None => return Err(Rejection::Malformed("a member without an id").into()),
+            Some(_) | None => return Err(Rejection::Malformed("member has no id").into()),
         };
         let next = self.recovery.as_ref().map(Next::read).transpose()?;
         let (members, id) = (Members::read(batch)?, MemberId(member.id));
@@ -158,7 +158,7 @@ impl Replicated for ForceNewCluster {
 fn read(batch: &Batch<'_>) -> Result<Members, Failure> {
     let members = Members::read(batch)?;
     if members.cluster.is_none() {
-        return Err(Rejection::Malformed("the cluster is not founded yet").into());
+        return Err(Rejection::Malformed("cluster is not bootstrapped").into());
     }
     Ok(members)
 }

@@ -1,4 +1,4 @@
-//! Connections to other clusters, and the stages in which this one takes the place of one of them.
+//! Migration commands: source cluster connections and stage transitions.
 
 use super::{
     Compacted, Failure, Rejection, Reply,
@@ -19,11 +19,11 @@ use base::{
     types::{Format, Revision},
 };
 
-/// What is added to the revision of a standby that leaves without the source's last one: more than
-/// a week of 1,500 writes a second.
+/// Revision bump for a standby that detaches without the source's last revision. Covers more than a
+/// week at 1,500 writes per second.
 pub const RAISED_BY: i64 = 1_000_000_000;
 
-/// Refuses what clients change, and the end of leases, while the source decides on those.
+/// Rejects client writes and lease revocations while the source owns them.
 pub(super) fn check(standby: &Standby, operation: &Operation) -> Result<(), Rejection> {
     if standby.stage().takes_writes() {
         return operation.check_here(&standby.prefix).map_err(Rejection::Connection);
@@ -35,7 +35,7 @@ pub(super) fn check(standby: &Standby, operation: &Operation) -> Result<(), Reje
     }
 }
 
-/// Whether clients have ever stored anything.
+/// Returns whether clients have stored any data.
 pub fn has_data(rows: &dyn Rows) -> Result<bool, storage::Error> {
     Ok(Head::read(rows)?.revision != Revision::EMPTY_STORE
         || !lease::table::all(rows)?.is_empty()
@@ -53,7 +53,7 @@ impl Replicated for Box<ConnectionSet> {
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
         let State { batch, standby, index, .. } = state;
         let named = self.connection.filter(|connection| !connection.name.is_empty());
-        let named = named.ok_or(Rejection::Malformed("a connection without a name"))?;
+        let named = named.ok_or(Rejection::Malformed("connection has no name"))?;
         if self.standby && standby.name != named.name {
             if standby.stage() != Stage::Watched {
                 return Err(Refused::OtherStandby(standby.name.clone()).into());
@@ -95,7 +95,7 @@ impl Replicated for ConnectionRemove {
             }
             if standby.leaves_raised {
                 let to = Revision::from_wire(head.revision.get().saturating_add(RAISED_BY));
-                let to = to.expect("it is greater than a revision");
+                let to = to.expect("bumped revision is positive");
                 reply = Reply::Compact(Compacted { from: head.floor, to });
                 *head = Head { revision: to, floor: Some(to) };
                 head.put(batch);
@@ -116,7 +116,7 @@ impl Replicated for StageSet {
         let (ours, goes_back) = (head.revision.get(), standby.stage() == Stage::FencedBack);
         let is_reached = match standby.prefix.is_empty() {
             true => self.revision == ours,
-            // The source does not stand still for one prefix.
+            // The source's revision keeps advancing with writes outside the prefix.
             false if goes_back => self.revision >= ours,
             false => self.revision <= ours,
         };

@@ -1,5 +1,5 @@
-//! What a standby takes over from its source: revisions as they are there, leases, users, and the
-//! compaction floor.
+//! Applies changes that a standby mirrors from its source: revisions (unmodified), leases, users
+//! and the compact revision.
 
 mod copy;
 
@@ -36,12 +36,12 @@ impl Replicated for Box<Mirror> {
     const ABOUT: About = About::CONNECTIONS;
 
     fn carry_out(self, state: State<'_, '_>) -> Result<Effects, Failure> {
-        let change = self.change.ok_or(Rejection::Malformed("a mirror without a change"))?;
+        let change = self.change.ok_or(Rejection::Malformed("mirror has no change"))?;
         let stage = state.standby.stage();
         let is_due = match change {
             Change::Recognised(_) => stage != Stage::Watched,
             Change::Discard(_) => stage == Stage::Leaving,
-            // They also decide what is passed on to the source.
+            // Still needed after a prefix cutover, to authorize requests forwarded to the source.
             Change::Users(_) if !state.standby.prefix.is_empty() => stage != Stage::Leaving,
             _ => stage.follows(),
         };
@@ -61,7 +61,7 @@ impl Replicated for Box<Mirror> {
     }
 }
 
-/// Alarms stop what takes space, and nothing that frees it.
+/// Checks alarms for a change that uses space. Changes that free space are not checked.
 fn check_alarms(alarms: &Alarms) -> Result<(), Rejection> {
     if alarms.has(Kind::CORRUPT) {
         return Err(Rejection::Corrupt);
@@ -87,7 +87,7 @@ fn next_revision(next: MirroredRevision, state: State<'_, '_>) -> Result<Effects
             }
             None => (change.create_revision, change.version) == (next.revision, 1),
         };
-        // After the rollback of a prefix, the source goes on from what it had at the cutover.
+        // After a prefix rollback, the source continues from its key versions at the cutover.
         if !follows && is_whole {
             return Err(Refused::Differs(next.revision).into());
         }
@@ -123,7 +123,8 @@ fn lease_of(lease: &MirroredLease) -> Option<Lease> {
     Some(Lease { id: LeaseId::from_wire(lease.id)?, ttl_secs, remaining_secs })
 }
 
-/// No timer hears of these: the leader reads the table when this cluster begins to take writes.
+/// Emits no timer events: the leader loads the lease table when this cluster starts accepting
+/// writes.
 fn leases(changed: &MirroredLeases, batch: &mut Batch<'_>) -> Result<Effects, Failure> {
     changed.put.iter().filter_map(lease_of).for_each(|lease| lease::table::put(batch, &lease));
     for id in changed.gone.iter().filter_map(|id| LeaseId::from_wire(*id)) {

@@ -1,5 +1,5 @@
-//! What a caller may do, by the rules and the leases of one moment: of the state that a command is
-//! applied to, or of the view that a read is answered from.
+//! Authorization of requests against the auth rules and leases of one consistent state: the state a
+//! command is applied to, or the view that serves a read.
 
 use bytes::Bytes;
 
@@ -23,14 +23,14 @@ use base::{
     types::{KeyRange, LeaseId},
 };
 
-/// Searches among a lease's keys that stop at the next permitted range, and so pass over none of
-/// the removed rows in it. Later ones go on to the next key: a user may have thousands of ranges.
+/// Number of seeks over a lease's keys that stop at the next permitted range, and so avoid its
+/// tombstones. Later seeks run on to the next key, because a user may have thousands of ranges.
 const BOUNDED_SEARCHES: usize = 4;
 
-/// Bounds the work that is done for a list of leases before its rate limit applies.
+/// Bounds the work done for a lease listing before its rate limit applies.
 const LEASED_KEYS_CHECKED: usize = 128;
 
-/// Checks the requests of one caller.
+/// Authorizes the requests of one caller.
 #[derive(Clone, Copy)]
 pub struct Judge<'a> {
     rules: &'a Rules,
@@ -38,7 +38,7 @@ pub struct Judge<'a> {
     rows: &'a dyn Rows,
 }
 
-/// Why something is not permitted, or why that can't be determined.
+/// A permission denial, or a storage error during the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denied {
     Rejected(Rejection),
@@ -50,7 +50,7 @@ impl<'a> Judge<'a> {
         Judge { rules, asker, rows }
     }
 
-    /// Checks the caller's permission, before anything else that could refuse a command.
+    /// Authorizes a command. Runs before the command's own validation.
     pub fn command(&self, operation: &Operation) -> Result<(), Denied> {
         match (about(operation).right, operation) {
             (Right::ToKeys, Operation::Put(request)) => self.put(request),
@@ -61,7 +61,7 @@ impl<'a> Judge<'a> {
                 self.lease_keys(request.id, Access::Write)
             }
             (Right::User, _) => self.user(),
-            // Only root, unless the cases above say which keys a command names.
+            // Fail closed: a key command not handled above requires root.
             (Right::Root | Right::ToKeys, _) => self.root(),
             (Right::Judged, _) => Ok(()),
         }
@@ -75,12 +75,12 @@ impl<'a> Judge<'a> {
         Ok(self.rules.check_root(self.asker)?)
     }
 
-    /// Root, or the user itself.
+    /// Requires root, or the user `name` itself.
     pub fn of_user(&self, name: &str) -> Result<(), Denied> {
         if self.asker.user == name { Ok(()) } else { self.root() }
     }
 
-    /// Root, or a user that has the role.
+    /// Requires root, or a user with the role `name`.
     pub fn of_role(&self, name: &str) -> Result<(), Denied> {
         let denied = match self.root() {
             Ok(()) => return Ok(()),
@@ -120,8 +120,8 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// Checks everything that either branch could do, however deeply nested: even which one runs
-    /// would reveal something.
+    /// Checks all operations of both branches, at any depth, because even the choice of branch
+    /// would leak information.
     pub fn txn(&self, request: &TxnRequest) -> Result<(), Denied> {
         for compare in &request.compare {
             self.keys(Access::Read, &compare.key, &compare.range_end)?;
@@ -145,8 +145,8 @@ impl<'a> Judge<'a> {
         keys.iter().try_for_each(|key| self.keys(Access::Read, key, &Bytes::new()))
     }
 
-    /// Checks every key that is attached to the lease; for root that is not necessary. Searches
-    /// only between the caller's permitted ranges, so the keys within them cost nothing.
+    /// Requires `access` to every key attached to the lease; root is exempt. Seeks only in the gaps
+    /// between the caller's permitted ranges, so permitted keys cost nothing.
     pub fn lease_keys(&self, id: i64, access: Access) -> Result<(), Denied> {
         let Some(id) = LeaseId::from_wire(id) else { return Ok(()) };
         if self.rules.check_root(self.asker).is_ok() {
@@ -169,7 +169,7 @@ impl<'a> Judge<'a> {
     }
 }
 
-/// The user that proposed a command; `None` for a member acting on its own.
+/// Returns the user that proposed `command`, or `None` for an internal command.
 pub(super) fn asker(command: &Command) -> Option<Asker<'_>> {
     let Command { user, auth_revision, by_member, .. } = command;
     (!by_member).then_some(Asker { user, auth_revision: *auth_revision })

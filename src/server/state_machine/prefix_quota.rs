@@ -1,11 +1,13 @@
-//! Storage limits: the keys and bytes under each limited prefix, and the writes that exceed them.
+//! Prefix quotas: tracks key and byte usage per prefix, and rejects writes that exceed a quota.
 //!
 //! Invariants:
 //!
-//! 1. The usage equals a scan of the prefixes at its revision. Every change of a key is an event,
-//!    and every event is counted; a copy from a source has no events, so a scan follows it.
-//! 2. A write is judged by its net effect, on the branches that it takes, before its first change.
-//! 3. Commands are refused only from [`Format::LIMITS`] on. Earlier releases would apply them.
+//! 1. The usage equals a scan of the prefixes at its revision. Every key change produces an event,
+//!    and every event is counted. A snapshot copied from a source has no events, so it triggers a
+//!    rescan.
+//! 2. A write is checked before its first change, by the net effect of the branches it takes.
+//! 3. Commands are rejected only once [`Format::LIMITS`] is active, because older releases would
+//!    apply them.
 
 use std::collections::BTreeMap;
 
@@ -31,11 +33,11 @@ use base::{
     types::{Format, KeyRange, Revision},
 };
 
-/// Existing keys may grow until the limit is exceeded by one part in this many: Kubernetes updates
-/// an object before it deletes it.
+/// Updates to existing keys may exceed the byte quota by 1/N, because Kubernetes updates an object
+/// before deleting it.
 const GRACE: u64 = 10;
 
-/// Bytes of history that are read at once to bring a count up to date.
+/// Bytes of history read per batch when catching up a usage count.
 const HISTORY_BYTES: usize = 4 << 20;
 
 /// A request that may add keys or bytes.
@@ -66,7 +68,7 @@ impl<'a> Changes<'a> {
                     self.deletions.push(KeyRange::from_wire(it.key.clone(), it.range_end.clone()));
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let path = nested.next().expect("the path has one entry for each transaction");
+                    let path = nested.next().expect("path has one entry per nested txn");
                     self = self.with_txn(txn, path);
                 }
                 Some(Request::RequestRange(_)) | None => {}
@@ -75,7 +77,7 @@ impl<'a> Changes<'a> {
         self
     }
 
-    /// The rejection for the first limit that they would exceed.
+    /// Returns the rejection for the first quota that the changes would exceed.
     fn exceed(
         &self,
         (rows, at): (&dyn Rows, Revision),
@@ -87,7 +89,7 @@ impl<'a> Changes<'a> {
             let puts = || self.puts.iter().filter(|put| covers(limit, &put.key));
             let mut after = *before;
             puts().for_each(|put| add(&mut after, put.key.len() + put.value.len()));
-            // Only near a limit does it matter what the keys hold now.
+            // Read the existing values only if this upper bound exceeds the quota.
             if exceeded(limit, *before, after, true).is_none() {
                 continue;
             }
@@ -112,7 +114,7 @@ impl<'a> Changes<'a> {
         Ok(None)
     }
 
-    /// The size of each key that is deleted. Deletions may overlap.
+    /// Returns the size of each deleted key. The deleted ranges may overlap.
     fn deleted(&self, rows: &dyn Rows, at: Revision) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut sizes = BTreeMap::new();
         for range in &self.deletions {
@@ -126,7 +128,7 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// Refuses a command that would exceed a limit.
+/// Rejects a command that would exceed a quota.
 pub(super) fn enforce<'a>(
     (rows, head): (&dyn Rows, Head),
     (budgets, usage): (&BudgetsSet, &LimitUsage),
@@ -137,16 +139,17 @@ pub(super) fn enforce<'a>(
     }
     fail::fail_point!("limits-not-applied", |_| Ok(()));
     match changes().exceed((rows, head.revision), budgets.limits(), usage)? {
-        // A restored cluster has its old budgets, but starts with the first format.
+        // A restored cluster keeps its quotas but restarts at the first format.
         Some(rejection) if Members::read(rows)?.format >= Format::LIMITS => Err(rejection.into()),
         Some(_) | None => Ok(()),
     }
 }
 
-/// The rejection that a write would get in this view; `None` also if nothing is counted yet.
+/// Returns the rejection that `write` would get in `view`. Also returns `None` if usage has not
+/// been counted yet.
 ///
 /// # Errors
-/// The store can't be read.
+/// Fails if the store cannot be read.
 pub fn predict(
     view: &View,
     budgets: &BudgetsSet,
@@ -163,17 +166,17 @@ pub fn predict(
     changes.exceed((rows, head.revision), budgets.limits(), &usage)
 }
 
-/// The stored usage, if it is that of this revision and these budgets.
+/// Returns the stored usage if it matches this revision and configuration.
 ///
 /// # Errors
-/// The store can't be read.
+/// Fails if the store cannot be read.
 pub fn stored(
     rows: &dyn Rows,
     at: Revision,
     budgets: &BudgetsSet,
 ) -> Result<Option<LimitUsage>, Error> {
     let row = rows.get(Table::Meta, &MetaKey::LimitUsage.key())?.unwrap_or_default();
-    let usage = LimitUsage::decode(row).map_err(|_| Table::Meta.corrupt("the usage of limits"))?;
+    let usage = LimitUsage::decode(row).map_err(|_| Table::Meta.corrupt("prefix usage"))?;
     let expected = (at.get(), budgets.version, budgets.limits().len());
     Ok(((usage.revision, usage.version, usage.prefixes.len()) == expected).then_some(usage))
 }
@@ -182,10 +185,10 @@ pub(super) fn store(batch: &mut Batch<'_>, usage: &LimitUsage) {
     batch.put(Table::Meta, &MetaKey::LimitUsage.key(), usage.encode_to_vec());
 }
 
-/// Counts by reading every key and value under the prefixes, except for those in `known`.
+/// Computes usage by scanning all keys and values under each prefix that is not in `cached`.
 ///
 /// # Errors
-/// The store can't be read.
+/// Fails if the store cannot be read.
 pub fn count(
     (rows, at): (&dyn Rows, Revision),
     limits: &[Limit],
@@ -207,7 +210,8 @@ pub fn count(
     Ok(LimitUsage { revision: at.get(), version: 0, prefixes })
 }
 
-/// Brings an earlier count up to the head; `None` if the history in between is compacted.
+/// Advances an earlier usage count to `head`. Returns `None` if the history in between is
+/// compacted.
 pub(super) fn catch_up(
     (rows, head): (&dyn Rows, Head),
     limits: &[Limit],
@@ -223,7 +227,7 @@ pub(super) fn catch_up(
     Ok(Some(usage))
 }
 
-/// Adds the effect of events that are already in `rows`.
+/// Updates `usage` with `events`, which must already be applied to `rows`.
 pub(super) fn track(
     rows: &dyn Rows,
     limits: &[Limit],
@@ -246,7 +250,8 @@ pub(super) fn track(
     Ok(())
 }
 
-/// The limit in words, if a change exceeds it. What does not grow always passes.
+/// Returns a description of the quota if the change exceeds it. A change that does not increase
+/// usage always passes.
 fn exceeded(
     limit: &Limit,
     before: PrefixUsage,

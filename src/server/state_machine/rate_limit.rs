@@ -1,5 +1,6 @@
-//! The replicated budgets. Each member applies the rates to its own clients; applying enforces the
-//! storage limits, and measures the work of each command for its price.
+//! The replicated rate limit and prefix quota configuration. Each member rate-limits its own
+//! clients. The apply path enforces the prefix quotas and measures each command's work to compute
+//! its cost.
 
 use std::sync::Arc;
 
@@ -25,12 +26,12 @@ use base::{
     types::Format,
 };
 
-/// The budgets in force, and what applying derives from them.
+/// The active configuration and the apply-time state derived from it.
 #[derive(Clone)]
 pub(super) struct Accounting {
     pub(super) set: Arc<BudgetsSet>,
     pub(super) usage: LimitUsage,
-    /// `None` while requests are not priced.
+    /// `None` while rate limiting is off.
     segments: Option<Arc<Segments>>,
 }
 
@@ -40,7 +41,7 @@ impl Accounting {
         Accounting { set: Arc::new(set), usage, segments }
     }
 
-    /// Scans the limited prefixes unless their stored usage is current.
+    /// Loads the state. Scans the prefixes with quotas unless their stored usage is current.
     pub(super) fn read(rows: &dyn Rows, head: Head) -> Result<Accounting, Error> {
         let set = read(rows)?;
         let usage = match prefix_quota::stored(rows, head.revision, &set)? {
@@ -50,12 +51,12 @@ impl Accounting {
         Ok(Accounting::new(set, usage))
     }
 
-    /// A meter for one command, if requests are priced.
+    /// Returns a meter for one command, if rate limiting is on.
     pub(super) fn meter(&self) -> Option<Meter> {
         self.segments.clone().map(Meter::new)
     }
 
-    /// Counts what a command has done to the limited prefixes.
+    /// Updates prefix usage with the effects of a command.
     pub(super) fn track(
         &mut self,
         rows: &dyn Rows,
@@ -71,7 +72,7 @@ impl Accounting {
         Ok(())
     }
 
-    /// Stores the usage with the batch that has led to it.
+    /// Persists the usage in the same batch as the changes that produced it.
     pub(super) fn store(&mut self, batch: &mut Batch<'_>, head: Head) {
         if !self.set.limits().is_empty() {
             (self.usage.revision, self.usage.version) = (head.revision.get(), self.set.version);
@@ -80,19 +81,19 @@ impl Accounting {
     }
 }
 
-/// The key space, divided wherever a tenant's prefix begins or ends.
+/// Splits the key space at the bounds of every tenant prefix.
 pub(crate) fn segments(budgets: &Budgets) -> Arc<Segments> {
     let prefixes = budgets.containers.iter().flat_map(|it| &it.prefixes);
     Arc::new(Segments::new(prefixes.flat_map(|prefix| <[_; 2]>::from(bounds(prefix)))))
 }
 
-/// Those in force; empty and of version 0 before the first.
+/// Reads the active configuration, which is empty with version 0 if never set.
 ///
 /// # Errors
-/// The store can't be read.
+/// Fails if the store cannot be read.
 pub(crate) fn read(rows: &dyn Rows) -> Result<BudgetsSet, Error> {
     let row = rows.get(Table::Meta, &MetaKey::Budgets.key())?.unwrap_or_default();
-    BudgetsSet::decode(row).map_err(|_| Table::Meta.corrupt("the budgets"))
+    BudgetsSet::decode(row).map_err(|_| Table::Meta.corrupt("rate limits"))
 }
 
 impl Replicated for Box<BudgetsSet> {

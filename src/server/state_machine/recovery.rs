@@ -1,8 +1,9 @@
-//! Continuing after a majority of the members was lost, and with them the data that only they had.
+//! Forced recovery after the loss of a quorum, and of the writes that only the lost members had.
 //!
-//! Clients may have seen more than is left. So nothing may look to them like a continuation of what
-//! they saw: the cluster gets a new id and epoch, its revision jumps beyond any that was ever used,
-//! and everything before that counts as compacted, so that watches end and lists are read again.
+//! Clients may have seen revisions that no longer exist, so the recovered cluster must not look
+//! like a continuation. It gets a new id and epoch, its revision jumps past any used before, and
+//! all earlier revisions are marked compacted, which cancels watches and forces clients to list
+//! again.
 
 use super::{Compacted, Failure, Rejection, region};
 use crate::{
@@ -15,7 +16,7 @@ use base::{
     types::{ClusterId, MemberId, Revision},
 };
 
-/// The new identity of the cluster, and the revision at which it begins.
+/// The id and starting revision of the recovered cluster.
 pub(super) struct Next {
     cluster: ClusterId,
     revision: Revision,
@@ -26,12 +27,12 @@ impl Next {
         let (cluster, revision) = (recovery.cluster_id, Revision::from_wire(recovery.revision));
         match revision.filter(|_| cluster != 0) {
             Some(revision) => Ok(Next { cluster: ClusterId(cluster), revision }),
-            None => Err(Rejection::Malformed("a recovery without an id or a revision")),
+            None => Err(Rejection::Malformed("recovery has no id or revision")),
         }
     }
 
-    /// Begins the next epoch; `members` are those of the previous one, and `survivor` is the one
-    /// that continues. `None` if that has been done already, and nothing changes.
+    /// Starts the new epoch with `survivor`; `members` is the previous membership. Returns `None`
+    /// and changes nothing if the epoch has already started.
     pub(super) fn begin(
         &self,
         batch: &mut Batch<'_>,

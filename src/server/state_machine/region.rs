@@ -1,4 +1,4 @@
-//! The account of regions.
+//! The command that sets the region policy.
 
 use super::{
     Failure, Rejection,
@@ -16,15 +16,15 @@ use base::{
     types::MemberId,
 };
 
-/// An account must follow the one that it was based on. The members' regions are checked only if
-/// its regions or its write region have changed: what it has said so far stays valid, even if
-/// members have left since.
+/// The new version must directly follow the stored one. Member placement is validated only if the
+/// set of regions or the write region changes, so an existing policy stays valid after members
+/// leave.
 impl Replicated for AccountSet {
     const ABOUT: About = About::cluster(None);
 
     fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
         let message = self.account.as_ref();
-        let message = message.ok_or(Rejection::Malformed("an account without content"))?;
+        let message = message.ok_or(Rejection::Malformed("region policy is missing"))?;
         let account = Account::from_wire(message)?;
         let before = region_policy::read(batch)?;
         if account.version != before.as_ref().map_or(1, |before| before.version + 1) {
@@ -43,8 +43,8 @@ impl Replicated for AccountSet {
     }
 }
 
-/// Makes this region the write region, online or not, if the account has it: no other region has
-/// members any more.
+/// Brings `region` online and makes it the write region, if the policy lists it. For forced
+/// recovery, after which no other region has members.
 pub(super) fn lead_from(batch: &mut Batch<'_>, region: &str) -> Result<(), Failure> {
     let account = region_policy::read(batch)?;
     let led = account.map(|account| account.with_online(region)?.with_write_region(region));
@@ -59,8 +59,8 @@ fn has_same_regions(before: &Account, after: &Account) -> bool {
         && after.locations.iter().all(|location| before.location(&location.name).is_some())
 }
 
-/// The regions of members in these roles. A member that has never started has not told its region
-/// yet.
+/// Returns the locations of members with one of `roles`. Skips members that have never started and
+/// so have not published a region.
 fn stands<'a>(members: &'a Members, roles: &[Role]) -> Vec<Stand<'a>> {
     let started = members.rows.iter().filter(|row| row.incarnation.is_some());
     let started = started.filter(|row| roles.contains(&members.role(MemberId(row.member.id))));

@@ -1,4 +1,4 @@
-//! The replicated account of regions.
+//! Storage of the replicated region policy.
 
 use prost::Message;
 
@@ -8,15 +8,15 @@ use crate::storage::{
 };
 use base::{proto::region as wire, region::Account};
 
-/// `None` if there is no account yet.
+/// Reads the region policy, if one is set.
 ///
 /// # Errors
-/// The store can't be read.
+/// Fails if the store cannot be read.
 pub(crate) fn read(rows: &dyn Rows) -> Result<Option<Account>, Error> {
     let Some(row) = rows.get(Table::Meta, &MetaKey::Account.key())? else { return Ok(None) };
     let message = wire::Account::decode(row.as_ref()).ok();
     let account = message.and_then(|message| Account::from_wire(&message).ok());
-    account.map(Some).ok_or_else(|| Table::Meta.corrupt("the account of regions"))
+    account.map(Some).ok_or_else(|| Table::Meta.corrupt("region policy"))
 }
 
 pub(crate) fn put(batch: &mut Batch<'_>, account: &Account) {

@@ -1,4 +1,4 @@
-//! The state machine as its users see it, command by command. Properties over whole logs are in
+//! Tests of individual commands through the public interface. Property tests over whole logs are in
 //! `tests/pure/state_properties.rs`.
 
 mod auth;

@@ -1,5 +1,5 @@
-//! Transactions that write. The branches that one takes, and everything that could refuse it, are
-//! determined before its first change; its ranges do see the changes before them.
+//! Read-write transactions. Branch selection and all validation happen before the first change.
+//! Range operations do see earlier writes of the same transaction.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ use base::{
     types::{KeyRange, RequestKind},
 };
 
-/// `alarms.rs` exempts a transaction that puts nothing.
+/// `alarms.rs` exempts a transaction without puts from NOSPACE.
 impl Replicated for TxnRequest {
     const ABOUT: About = About::store(RequestKind::Txn, Space::Takes, Right::ToKeys);
 
@@ -38,7 +38,7 @@ impl Replicated for TxnRequest {
     }
 }
 
-/// The branches that a transaction takes, if nothing in them is refused.
+/// Evaluates the compares and validates the branches taken.
 pub(super) fn check(rows: &dyn Rows, head: Head, request: &TxnRequest) -> Result<Path, Failure> {
     let path = Path::choose(rows, head, request)?;
     check_path(rows, head, request, &path)?;
@@ -48,7 +48,7 @@ pub(super) fn check(rows: &dyn Rows, head: Head, request: &TxnRequest) -> Result
     Ok(path)
 }
 
-/// The keys that a transaction changes. In one revision a key changes only once: no key may be put
+/// The write set of a transaction. A key may change only once per revision, so it cannot be put
 /// twice, or both put and deleted.
 #[derive(Default)]
 struct Writes {
@@ -71,7 +71,7 @@ impl Writes {
                     self.deletes.push(KeyRange::from_wire(key, range_end));
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let path = nested.next().expect("the path has one entry for each transaction");
+                    let path = nested.next().expect("path has one entry per nested txn");
                     self.collect(txn, path)?;
                 }
                 Some(Request::RequestRange(_)) | None => {}
@@ -105,10 +105,10 @@ fn check_path(
             Some(Request::RequestPut(put)) => kv::check_put(rows, head, put)?,
             Some(Request::RequestDeleteRange(_)) => {}
             Some(Request::RequestTxn(txn)) => {
-                let path = nested.next().expect("the path has one entry for each transaction");
+                let path = nested.next().expect("path has one entry per nested txn");
                 check_path(rows, head, txn, path)?;
             }
-            None => return Err(Rejection::Malformed("an operation without a request").into()),
+            None => return Err(Rejection::Malformed("txn operation has no request").into()),
         }
     }
     Ok(())
@@ -124,7 +124,8 @@ pub(super) fn carry_out(
     Ok(response)
 }
 
-/// As in etcd, the response of a nested transaction has an empty header.
+/// Executes the chosen branch. As in etcd, the response of a nested transaction has an empty
+/// header.
 fn run(edit: &mut Edit<'_, '_>, request: TxnRequest, path: Path) -> Result<TxnResponse, Failure> {
     let branch = if path.succeeded { request.success } else { request.failure };
     let mut nested = path.nested.into_iter();
@@ -139,7 +140,7 @@ fn run(edit: &mut Edit<'_, '_>, request: TxnRequest, path: Path) -> Result<TxnRe
                 Some(Response::ResponseDeleteRange(kv::delete_range(edit, range)?))
             }
             Some(Request::RequestTxn(txn)) => {
-                let path = nested.next().expect("the path has one entry for each transaction");
+                let path = nested.next().expect("path has one entry per nested txn");
                 Some(Response::ResponseTxn(run(edit, txn, path)?))
             }
             None => None,

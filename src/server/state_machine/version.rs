@@ -1,5 +1,5 @@
-//! What the cluster has agreed on: the version that it speaks, the target of a downgrade, the
-//! timing of elections, and the commands that all members know.
+//! Commands for cluster-wide settings: cluster version, downgrade target, election timing and
+//! command format.
 
 use super::{
     Failure, Rejection,
@@ -47,14 +47,15 @@ impl Replicated for TimingSet {
 
     fn carry_out(self, State { batch, .. }: State<'_, '_>) -> Result<Effects, Failure> {
         let agreed = self.timing.as_ref().and_then(Agreed::from_wire);
-        let agreed = agreed.ok_or(Rejection::Malformed("a timing of elections"))?;
+        let agreed = agreed.ok_or(Rejection::Malformed("invalid election timing"))?;
         agreed.check_follows(Members::read(batch)?.timing)?;
         table::put_timing(batch, agreed);
         Ok(Effects::of_members())
     }
 }
 
-/// A member that was added meanwhile may be of a release that would ignore newer commands.
+/// Every current member must have confirmed the format: one added since the poll may run a release
+/// that ignores newer commands.
 impl Replicated for FormatSet {
     const ABOUT: About = About { format: Format::CONNECTS, ..About::cluster(None) };
 
@@ -70,7 +71,7 @@ impl Replicated for FormatSet {
 }
 
 fn parse(text: &str) -> Result<Version, Failure> {
-    Version::parse(text).ok_or_else(|| Rejection::Malformed("a version").into())
+    Version::parse(text).ok_or_else(|| Rejection::Malformed("invalid version").into())
 }
 
 #[cfg(test)]
@@ -114,7 +115,7 @@ mod tests {
             Members::read(&self.storage.snapshot()).unwrap()
         }
 
-        /// Checks that the operation is applied and results in these versions; `-` is none.
+        /// Asserts that `operation` succeeds and results in these versions; `-` means none.
         #[track_caller]
         fn changes(&mut self, operation: Operation, cluster: &str, downgrade: &str) {
             let applied = self.apply(operation);
@@ -175,7 +176,7 @@ mod tests {
         machine.refuses(timing(2, 2000), membership::Rejection::TimingChanged);
         for impossible in [timing(3, 100), Operation::TimingSet(TimingSet { timing: None })] {
             let reply = machine.apply(impossible).reply;
-            assert_eq!(reply, Err(Rejection::Malformed("a timing of elections")));
+            assert_eq!(reply, Err(Rejection::Malformed("invalid election timing")));
         }
     }
 

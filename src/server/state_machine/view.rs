@@ -1,4 +1,4 @@
-//! Reading everything that is replicated, as of one moment.
+//! Read access to the replicated state.
 
 use bytes::Bytes;
 
@@ -20,7 +20,7 @@ use base::{
     types::LeaseId,
 };
 
-/// Everything that can be read, as of one moment.
+/// A consistent point-in-time view of all replicated state.
 pub struct View {
     keys: mvcc::View,
 }
@@ -38,12 +38,12 @@ impl View {
         lease::table::get(self.keys.snapshot(), id)
     }
 
-    /// All leases, by id.
+    /// Returns all leases, ordered by id.
     pub fn leases(&self) -> Result<Vec<Lease>, storage::Error> {
         lease::table::all(self.keys.snapshot())
     }
 
-    /// Keys attached to a lease, sorted.
+    /// Returns the sorted keys attached to a lease.
     pub fn lease_keys(&self, id: LeaseId) -> Result<Vec<Bytes>, storage::Error> {
         lease::table::keys(self.keys.snapshot(), id)
     }
@@ -52,12 +52,12 @@ impl View {
         Members::read(self.keys.snapshot())
     }
 
-    /// The account of regions, if there is one.
+    /// Returns the region policy, if one is set.
     pub fn account(&self) -> Result<Option<Account>, storage::Error> {
         region_policy::read(self.keys.snapshot())
     }
 
-    /// What this cluster is to the source whose data it holds.
+    /// Returns this cluster's migration state.
     pub fn standby(&self) -> Result<Standby, storage::Error> {
         migration::standby(self.keys.snapshot())
     }
@@ -66,7 +66,7 @@ impl View {
         Alarms::read(self.keys.snapshot())
     }
 
-    /// Whether authentication is enabled, and the auth revision.
+    /// Returns the auth enabled flag and the auth revision.
     pub fn auth(&self) -> Result<auth::table::State, storage::Error> {
         auth::table::State::read(self.keys.snapshot())
     }
@@ -79,22 +79,22 @@ impl View {
         auth::table::role(self.keys.snapshot(), name)
     }
 
-    /// All users, by name.
+    /// Returns all users, sorted by name.
     pub fn users(&self) -> Result<Vec<User>, storage::Error> {
         auth::table::users(self.keys.snapshot())
     }
 
-    /// All roles, by name.
+    /// Returns all roles, sorted by name.
     pub fn roles(&self) -> Result<Vec<Role>, storage::Error> {
         auth::table::roles(self.keys.snapshot())
     }
 
-    /// Checks what a user may read here; `rules` must be those of this view.
+    /// Returns an authorizer for reads from this view. `rules` must belong to this view.
     pub fn judge<'a>(&'a self, rules: &'a Rules, asker: Asker<'a>) -> Judge<'a> {
         Judge::new(rules, asker, self.keys.snapshot())
     }
 
-    /// CRC32C of everything that this member stores.
+    /// Returns the CRC32C of all rows that this member stores.
     pub fn checksum(&self) -> Result<u32, storage::Error> {
         self.keys.snapshot().checksum()
     }

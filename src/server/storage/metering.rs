@@ -1,7 +1,7 @@
-//! Measures what a request does in the store, by the part of the key space where it does it.
+//! Per-request accounting of storage operations, by key space segment.
 //!
-//! The meter is a property of the thread, so that the functions that read rows need no parameter
-//! for it. Without a meter, a note costs one read of a thread-local variable.
+//! The meter is thread-local, so read paths need no extra parameter. When no meter is installed,
+//! recording costs one thread-local read.
 
 use std::{
     cell::RefCell,
@@ -21,14 +21,14 @@ thread_local! {
     static CURRENT: RefCell<Option<Meter>> = const { RefCell::new(None) };
 }
 
-/// Operations on the store.
+/// Counts of storage operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
     /// Iterators opened.
     pub scans: u64,
-    /// Rows that an iterator has stepped over.
+    /// Rows visited by iterators.
     pub rows: u64,
-    /// Rows found by their key.
+    /// Point lookups.
     pub seeks: u64,
     pub bytes_read: u64,
     pub bytes_written: u64,
@@ -38,13 +38,13 @@ pub struct Work {
 /// The key space, divided into consecutive segments.
 #[derive(Debug)]
 pub struct Segments {
-    /// The first key of each, in order; the first is empty.
+    /// Sorted start keys. The first is the empty key.
     starts: Vec<Bytes>,
-    /// The same as the index stores keys, which keeps their order.
+    /// The start keys in the index's order-preserving encoding.
     escaped: Vec<Vec<u8>>,
 }
 
-/// The work of one request in each segment. Clones share it.
+/// Accumulates the work of one request per segment. Clones share the counters.
 #[derive(Clone)]
 pub struct Meter(Arc<Readings>);
 
@@ -54,17 +54,18 @@ struct Readings {
 }
 
 impl Work {
-    /// A step over a row of this size.
+    /// Returns the work of iterating over one row of size `bytes`.
     pub fn row(bytes: usize) -> Work {
         Work { rows: 1, bytes_read: bytes as u64, ..Work::default() }
     }
 
-    /// A search for a row of this size.
+    /// Returns the work of looking up one row of size `bytes`.
     pub fn seek(bytes: usize) -> Work {
         Work { seeks: 1, bytes_read: bytes as u64, ..Work::default() }
     }
 
-    /// The work of a command that `members` apply. The prices of changes include their replication.
+    /// Scales the read work of a command by the number of members that apply it. Write costs
+    /// already include replication.
     pub fn replicated(self, members: u64) -> Work {
         Work {
             scans: self.scans * members,
@@ -88,7 +89,7 @@ impl AddAssign for Work {
 }
 
 impl Segments {
-    /// A segment starts at each of these keys, which may repeat and come in any order.
+    /// Splits the key space at `starts`, which may be unsorted and contain duplicates.
     pub fn new(starts: impl Iterator<Item = Bytes>) -> Segments {
         let mut starts: Vec<Bytes> = starts.chain([Bytes::new()]).collect();
         starts.sort();
@@ -101,12 +102,13 @@ impl Segments {
         &self.starts
     }
 
-    /// The number of the segment with this key.
+    /// Returns the index of the segment that contains `key`.
     pub fn of(&self, key: &[u8]) -> usize {
         self.starts[1..].partition_point(|start| **start <= *key)
     }
 
-    /// The numbers of the segments that a range overlaps; for an empty range, that of its start.
+    /// Returns the indexes of the segments that overlap `range`. An empty range maps to the segment
+    /// of its start key.
     pub fn overlapping(&self, range: &KeyRange) -> Range<usize> {
         let first = self.of(range.start());
         let end = match range {
@@ -123,28 +125,28 @@ impl Meter {
         Meter(Arc::new(Readings { segments, by_segment: Mutex::default() }))
     }
 
-    /// That of this thread, to be passed to another one that works for the same request.
+    /// Returns this thread's meter, for passing to another thread that serves the same request.
     pub fn current() -> Option<Meter> {
         CURRENT.with_borrow(Option::clone)
     }
 
-    /// The work since the last call, by the first key of each segment.
+    /// Drains the recorded work, keyed by segment start.
     pub fn take(&self) -> Vec<(Bytes, Work)> {
         let mut all = self.0.by_segment.lock().unwrap_or_else(PoisonError::into_inner);
         let each = std::mem::take(&mut *all).into_iter();
         each.map(|(segment, work)| (self.0.segments.starts[segment].clone(), work)).collect()
     }
 
-    /// Runs a future with this meter.
+    /// Runs `future` with this meter installed.
     pub async fn around<T>(self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         poll_fn(|context| measure(Some(&self), || future.as_mut().poll(context))).await
     }
 }
 
-/// Runs a function with a meter, if there is one.
+/// Runs `f` with `meter` installed, if given.
 pub fn measure<T>(meter: Option<&Meter>, function: impl FnOnce() -> T) -> T {
-    /// Puts the previous meter back, also after a panic.
+    /// Restores the previous meter, even on panic.
     struct Restore(Option<Meter>);
 
     impl Drop for Restore {
@@ -162,7 +164,7 @@ pub fn note(key: &[u8], work: Work) {
     record(work, |segments| segments.of(key));
 }
 
-/// The same for a key that is [`tables::escaped`].
+/// Records work on a key in [`tables::escaped`] form.
 pub fn note_escaped(key: &[u8], work: Work) {
     record(work, |segments| segments.escaped[1..].partition_point(|start| **start <= *key));
 }

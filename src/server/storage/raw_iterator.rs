@@ -1,4 +1,4 @@
-//! Stored rows in the order of their keys, whichever family has them.
+//! Iteration over raw rows in key order, across column families.
 
 use rocksdb::{DBRawIterator, ReadOptions};
 
@@ -8,13 +8,13 @@ use super::{
     engine::engine_error,
 };
 
-/// Walks the rows of a snapshot by their stored keys; on no row before the first [`Walker::seek`].
+/// Iterates over the rows of a snapshot by raw key. Invalid until the first [`RawIterator::seek`].
 pub(super) struct Walker<'a> {
     snapshot: &'a Snapshot,
     caching: Caching,
-    /// The first key that is not walked; `None` for all.
+    /// Exclusive upper bound, if any.
     end: Option<Vec<u8>>,
-    /// Removed rows that a step may pass before it fails; 0 for any number.
+    /// Number of tombstones a step may skip before it fails; 0 means unlimited.
     removed_max: u64,
     at: Option<(Stretch<'a>, DBRawIterator<'a>)>,
 }
@@ -24,12 +24,12 @@ impl<'a> Walker<'a> {
         Walker { snapshot, caching, end, removed_max: 0, at: None }
     }
 
-    /// One that fails rather than step over more removed rows than these.
+    /// Makes the iterator fail instead of skipping more than `skip_limit` tombstones.
     pub(super) fn impatient(self, removed_max: u64) -> Self {
         Walker { removed_max, ..self }
     }
 
-    /// Goes to the first row at or after `key`.
+    /// Seeks to the first row at or after `key`.
     pub(super) fn seek(&mut self, key: &[u8]) {
         let stretch = self.snapshot.generation().families.stretch(key);
         if self.at.as_ref().is_none_or(|(at, _)| *at != stretch) {
@@ -41,7 +41,7 @@ impl<'a> Walker<'a> {
         self.go_on();
     }
 
-    /// Goes to the next row, if it is on one.
+    /// Advances to the next row, if the iterator is valid.
     pub(super) fn step(&mut self) {
         if let Some((_, rows)) = &mut self.at {
             rows.next();
@@ -49,23 +49,23 @@ impl<'a> Walker<'a> {
         self.go_on();
     }
 
-    /// Key and value of the current row; `None` after the last one, and after an error.
+    /// Returns the current key and value, or `None` at the end or after an error.
     pub(super) fn row(&self) -> Option<(&[u8], &[u8])> {
         self.at.as_ref()?.1.item()
     }
 
-    /// The key alone, which costs less.
+    /// Returns only the current key, which is cheaper.
     pub(super) fn key(&self) -> Option<&[u8]> {
         self.at.as_ref()?.1.key()
     }
 
     /// # Errors
-    /// It is on no row because one could not be read.
+    /// Fails if the iterator is invalid because of a read error.
     pub(super) fn status(&self) -> Result<(), Error> {
         self.at.as_ref().map_or(Ok(()), |(_, rows)| rows.status().map_err(engine_error))
     }
 
-    /// Continues in the next stretch if this one has no more rows.
+    /// Moves to the next column family span if the current one is exhausted.
     fn go_on(&mut self) {
         if let Some((Stretch { end: Some(next), .. }, rows)) = &self.at
             && !rows.valid()

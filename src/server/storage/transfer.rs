@@ -1,8 +1,8 @@
-//! A whole store as a stream of rows, from one member to another.
+//! Export and import of a whole store as a stream of rows, for snapshot transfer between members.
 //!
-//! A chunk is a checksum (CRC32C, u32), then rows: key length, key, value length, value (lengths
-//! u32, all big-endian). The checksum continues that of the previous chunk, so a lost, repeated or
-//! misplaced chunk is noticed. A chunk without rows is the last one.
+//! A chunk is a checksum (CRC32C, u32) followed by rows: key length, key, value length, value
+//! (lengths u32, all big-endian). The checksum is chained across chunks, which detects a lost,
+//! duplicated or reordered chunk. A chunk without rows ends the stream.
 
 use std::sync::{Arc, Weak};
 
@@ -13,13 +13,13 @@ use super::{
     raw_iterator::Walker, snapshot::Moment,
 };
 
-/// Bytes at which a chunk is sent: enough that a checksum and a message per chunk cost nothing, few
-/// enough that a transfer needs little memory at either end.
+/// Target chunk size: large enough to amortize the per-chunk checksum and message, small enough to
+/// keep memory use low on both ends.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
 const CHECKSUM_BYTES: usize = 4;
 
-/// The chunks of a snapshot, in order.
+/// Iterator over the chunks of a snapshot.
 pub struct Export<'a> {
     snapshot: &'a Snapshot,
     scope: Scope,
@@ -28,16 +28,16 @@ pub struct Export<'a> {
     checksum: u32,
 }
 
-/// A snapshot that is being received: a generation that is not read yet. If dropped, it leaves
-/// nothing behind.
+/// An incoming snapshot, written to a generation that is not active yet. Dropping an unfinished
+/// import deletes its files.
 pub struct Import {
     storage: Storage,
     generation: Arc<Generation>,
     checksum: u32,
-    /// Key of the newest row received, whether or not it was stored.
+    /// Key of the last row received, whether or not it was stored.
     last_key: Bytes,
     complete: bool,
-    /// Its files are kept when the import is dropped.
+    /// Prevents deletion of the generation on drop.
     kept: bool,
 }
 
@@ -46,7 +46,7 @@ impl<'a> Export<'a> {
         Export { snapshot, scope, next: Some(Vec::new()), checksum: 0 }
     }
 
-    /// The chunks after those that a receiver has, given its [`Import::progress`].
+    /// Resumes an interrupted transfer from the receiver's [`Import::progress`].
     pub fn after(mut self, (checksum, last_key): (u32, &[u8])) -> Export<'a> {
         if !last_key.is_empty() {
             self.checksum = checksum;
@@ -61,8 +61,8 @@ impl<'a> Export<'a> {
     }
 
     fn chunk(&mut self, from: Vec<u8>) -> Result<Bytes, Error> {
-        // An iterator keeps buffers alive that have been flushed meanwhile, so each chunk has its
-        // own.
+        // Use a new iterator per chunk: a long-lived one would pin memtables that have since been
+        // flushed.
         let mut rows = Walker::new(self.snapshot, Caching::Spare, None);
         rows.seek(&from);
         self.scope.seek_next(&mut rows);
@@ -81,7 +81,7 @@ impl<'a> Export<'a> {
     }
 }
 
-/// Does nothing in a release build.
+/// Failpoint hook; a no-op in release builds.
 fn skip_leases(_rows: &mut Walker<'_>) {
     fail::fail_point!("leases-not-exported", |_| {
         while _rows
@@ -93,11 +93,11 @@ fn skip_leases(_rows: &mut Walker<'_>) {
     });
 }
 
-/// Adds the iterator's current row; `false` if there is none.
+/// Appends the iterator's current row. Returns `false` if there is none.
 fn put_row(chunk: &mut BytesMut, rows: &Walker<'_>) -> bool {
     let Some((key, value)) = rows.row() else { return false };
     for part in [key, value] {
-        chunk.put_u32(u32::try_from(part.len()).expect("RocksDB's own limit on a key or value"));
+        chunk.put_u32(u32::try_from(part.len()).expect("RocksDB limits lengths to u32"));
         chunk.put_slice(part);
     }
     true
@@ -119,8 +119,7 @@ impl Import {
         Import { storage, generation, checksum: 0, last_key, complete: false, kept: false }
     }
 
-    /// What the sender must know to continue from here: the checksum of the received rows, and the
-    /// key of the last one.
+    /// Returns the resume point for the sender: the running checksum and the last key received.
     pub fn progress(&self) -> (u32, Bytes) {
         (self.checksum, self.last_key.clone())
     }
@@ -130,17 +129,17 @@ impl Import {
         self.complete
     }
 
-    /// Stores the next chunk. After an error the import can't be used any more.
+    /// Verifies and stores the next chunk. The import is unusable after an error.
     pub fn chunk(&mut self, chunk: Bytes) -> Result<(), Error> {
         if self.complete {
-            return Err(Error::Import("a chunk behind the last one"));
+            return Err(Error::Import("chunk after end of stream"));
         }
         let Some((checksum, rows)) = chunk.split_first_chunk() else {
-            return Err(Error::Import("a chunk without a checksum"));
+            return Err(Error::Import("chunk has no checksum"));
         };
         self.checksum = crc32c::crc32c_append(self.checksum, rows);
         if self.checksum != u32::from_be_bytes(*checksum) {
-            return Err(Error::Import("a chunk is damaged or out of order"));
+            return Err(Error::Import("chunk is corrupt or out of order"));
         }
         self.complete = rows.is_empty();
         let rows = parse_rows(rows)?;
@@ -152,31 +151,30 @@ impl Import {
         Ok(())
     }
 
-    /// Puts the snapshot in force: all reads and writes from now on use it. The component that
-    /// applies entries must start again from its position. Readers of the old state keep it until
-    /// they are done.
+    /// Activates the snapshot for all subsequent reads and writes. The apply loop must restart from
+    /// the snapshot's position. Existing readers keep the old state until they finish.
     ///
     /// # Errors
-    /// With [`Error::Import`] the current state stays in force.
+    /// On [`Error::Import`] the current state remains active.
     pub fn finish(self, expected: &Position) -> Result<(), Error> {
         self.finish_observed(expected, &mut |_| ())
     }
 
-    /// As `finish`; `step` is called after each step, since a crash could follow it.
+    /// Like `finish`, but calls `step` at each possible crash point.
     pub(super) fn finish_observed(
         mut self,
         expected: &Position,
         step: &mut dyn FnMut(&'static str),
     ) -> Result<(), Error> {
         if !self.complete {
-            return Err(Error::Import("its end is missing"));
+            return Err(Error::Import("stream is incomplete"));
         }
         self.generation.flush()?;
         step("flushed");
         self.generation.check_format()?;
         let moment = Arc::new(Moment::of(self.generation.clone()));
         if Snapshot::of(moment, self.storage.scope, Weak::new()).position()? != *expected {
-            return Err(Error::Import("it is not at the position that was announced"));
+            return Err(Error::Import("position differs from the announced position"));
         }
         // From here on CURRENT may name this generation, even if the switch fails half-way.
         self.kept = true;
@@ -200,7 +198,7 @@ fn parse_rows(mut rest: &[u8]) -> Result<Vec<Row<'_>>, Error> {
         if rest.is_empty() {
             return Ok(None);
         }
-        let cut = Error::Import("a row is cut off");
+        let cut = Error::Import("truncated row");
         let length = rest.try_get_u32().map_err(|_| cut.clone())?;
         let (part, behind) = rest.split_at_checked(length as usize).ok_or(cut)?;
         rest = behind;
@@ -208,9 +206,9 @@ fn parse_rows(mut rest: &[u8]) -> Result<Vec<Row<'_>>, Error> {
     };
     let mut rows = Vec::new();
     while let Some(key) = part()? {
-        let value = part()?.ok_or(Error::Import("a row is cut off"))?;
+        let value = part()?.ok_or(Error::Import("truncated row"))?;
         if key.is_empty() {
-            return Err(Error::Import("a row has no key"));
+            return Err(Error::Import("row has an empty key"));
         }
         rows.push((key, value));
     }

@@ -1,4 +1,4 @@
-//! RocksDB's options, each with its reason.
+//! RocksDB options and the rationale for each.
 
 use std::path::{Path, PathBuf};
 
@@ -10,38 +10,37 @@ use rocksdb::{
 
 use super::{Format, Unit, column_families::Families, free_bytes, tables};
 
-/// Bytes of file blocks kept in memory, including indexes and filters: a quarter of the GiB that a
-/// member may use in total.
+/// Block cache size, including indexes and filters: a quarter of a member's 1 GiB memory target.
 const BLOCK_CACHE_BYTES: usize = 256 << 20;
 
-/// Writes wait when this many buffers are full, so that memory stays bounded on a slow disk.
+/// Writes stall when this many memtables are full, which bounds memory on a slow disk.
 const WRITE_BUFFERS: i32 = 4;
 
-/// Bytes written to a file at a time. For more, Linux takes larger pieces of memory, which are
-/// seldom among those that it has just used.
+/// Size of a single file write. For larger writes Linux allocates larger folios, which are rarely
+/// recently used memory.
 const FILE_WRITE_BYTES: u64 = 32 << 10;
 
-/// Threads that flush and compact: as many as the smallest supported machine has cores.
+/// Flush and compaction threads: the core count of the smallest supported machine.
 const BACKGROUND_JOBS: i32 = 2;
 
-/// Adjacent removed rows from which on RocksDB gets rid of them soon, not just when it gets to
-/// them: a read there steps over them one by one, which takes some milliseconds for this many. With
-/// a much lower number, files would be rewritten for everyday removals.
+/// Number of adjacent tombstones that triggers an early compaction. A read skips them one by one,
+/// which takes a few milliseconds at this count. A much lower threshold would rewrite SSTs for
+/// routine deletes.
 pub(super) const REMOVED_HEAP: usize = 64 << 10;
 
-/// RocksDB writes each file of the last level once more, in case that it has rows which only a
-/// reader kept alive. Files of revisions are left alone for a day: by then most are compacted.
+/// RocksDB recompacts each bottommost SST in case it has rows that only a snapshot kept alive.
+/// Delay this by a day for revision SSTs: by then most revisions have been compacted.
 pub(super) const LAST_LEVEL_REST_SECS: &str = "86400";
 
-/// One in this many of the files that the process may open is kept open by a generation: the rest
-/// is for the log, other members and clients.
+/// A generation keeps at most 1/N of the process's file descriptor limit open. The rest is for the
+/// Raft log, peers and clients.
 const OPEN_FILES_PART: u64 = 8;
 
-/// Files from which on all stay open, enough for 256 GiB: looking for an open one costs each read a
-/// little.
+/// With at least this many descriptors (enough for 256 GiB), all SSTs stay open, which saves a
+/// table cache lookup on every read.
 const OPEN_FILES_ENOUGH: u64 = 32 << 10;
 
-/// The options of all generations of a store, which share a cache.
+/// Options and block cache shared by all generations of a store.
 pub(super) struct Tuning {
     cache: Cache,
     unit: Unit,
@@ -49,7 +48,7 @@ pub(super) struct Tuning {
 }
 
 impl Tuning {
-    /// For a store in this directory, or in memory.
+    /// Creates the options for a store in `dir`, or in memory if `None`.
     pub(super) fn new(dir: Option<&Path>) -> Tuning {
         let unit = dir.map_or(Unit::LARGEST, Unit::of);
         Tuning {
@@ -59,10 +58,10 @@ impl Tuning {
         }
     }
 
-    /// What holds for a RocksDB as a whole.
+    /// Returns the database-wide options.
     pub(super) fn database() -> Options {
         let mut options = Options::default();
-        // There is no write-ahead log that would bring the families to the same moment.
+        // Without a WAL, only an atomic flush keeps the column families consistent.
         options.set_atomic_flush(true);
         options.set_max_background_jobs(BACKGROUND_JOBS);
         options.set_bytes_per_sync(1 << 20);
@@ -73,7 +72,7 @@ impl Tuning {
         options
     }
 
-    /// These families, of a store that is to be of `format`.
+    /// Returns the descriptors of `families` for a store whose target format is `format`.
     pub(super) fn of(&self, families: &Families, format: Format) -> Vec<ColumnFamilyDescriptor> {
         let first = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.first(format));
         let second = |name| ColumnFamilyDescriptor::new(name, self.revisions());
@@ -82,8 +81,8 @@ impl Tuning {
 
     fn first(&self, format: Format) -> Options {
         let mut blocks = self.blocks();
-        // Rows are small, so a file's filter has a megabyte or more. In one piece, all of it would
-        // be read for a search that misses it in the cache.
+        // Rows are small, so an SST's filter is 1 MB or more. Without partitioning, every cache
+        // miss would read the whole filter.
         blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         blocks.set_partition_filters(true);
         let mut options = self.any(&blocks);
@@ -93,14 +92,14 @@ impl Tuning {
             |key| tables::of_all_versions(key).unwrap_or(key),
             Some(is_version),
         ));
-        // About ten bits for each key of a full memtable. Lookups of other keys then skip it.
+        // About 10 bits per key of a full memtable, so that lookups of absent keys skip it.
         options.set_memtable_prefix_bloom_ratio(0.01);
         // The first levels are rewritten soon, so compressing them costs more than it saves.
         let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
         options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
         if format == Format::Two {
-            // It has no values. Every four flushes rewrite its first level, so that must not be
-            // much larger than they are.
+            // This column family holds no user values. Its base level is rewritten every 4 flushes,
+            // so the level must not be much larger than those flushes.
             options.set_max_bytes_for_level_base(self.unit.times(1));
             options.set_target_file_size_base(self.unit.times(1) / 4);
         }
@@ -109,9 +108,9 @@ impl Tuning {
 
     pub(super) fn revisions(&self) -> Options {
         let mut options = self.any(&self.blocks());
-        // The same on all levels, or a file would be rewritten to change levels.
+        // Trivial moves between levels require the same compression on every level.
         options.set_compression_type(DBCompressionType::Lz4);
-        // Only revisions that exist are looked for.
+        // Lookups only ever target revisions that exist.
         options.set_optimize_filters_for_hits(true);
         options
     }
@@ -127,7 +126,7 @@ impl Tuning {
         blocks
     }
 
-    /// What holds for all families.
+    /// Returns the options common to all column families.
     fn any(&self, blocks: &BlockBasedOptions) -> Options {
         let mut options = Options::default();
         options.set_block_based_table_factory(blocks);
@@ -136,21 +135,21 @@ impl Tuning {
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_target_file_size_base(self.unit.times(1));
         options.set_max_bytes_for_level_base(self.unit.times(4));
-        // Also bounds what one step of a defragmentation rewrites on each level.
+        // Also bounds how much one defragmentation step rewrites per level.
         options.set_max_compaction_bytes(self.unit.times(4));
-        // RocksDB starts compacting when it is opened, and a full disk would end the member.
+        // RocksDB starts compacting on open, and running out of disk space is fatal.
         let free = self.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
         options
             .set_disable_auto_compactions(free.is_some_and(|it| it < self.unit.compaction_bytes()));
-        // Deletions also count if they are only half of the rows around them.
+        // The window is twice the threshold, so a tombstone density of 50% also triggers.
         options.add_compact_on_deletion_collector_factory(2 * REMOVED_HEAP, REMOVED_HEAP, 0.0);
         options
     }
 }
 
-/// The limit in RocksDB's terms, where -1 means no limit.
+/// Returns the value for `max_open_files`; -1 means unlimited.
 fn open_files_max() -> i32 {
-    // If the limit is unknown, the usual default.
+    // Assume the common default if the limit cannot be read.
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(limit, _)| limit);
     let part = Some(limit / OPEN_FILES_PART).filter(|part| *part < OPEN_FILES_ENOUGH);
     part.and_then(|part| i32::try_from(part).ok()).unwrap_or(-1)
@@ -174,8 +173,8 @@ mod tests {
         Table::Versions.key(&tables::version_key(&key, Revision::from_wire(main).unwrap()))
     }
 
-    /// Even numbers with the revisions 2 and 5, in files of the last level. The cache holds
-    /// nothing, as where the filters of tens of millions of keys crowd each other out.
+    /// Returns a database with even keys at revisions 2 and 5 in the bottommost level. The block
+    /// cache holds nothing, as when the filters of tens of millions of keys thrash it.
     fn filled() -> DB {
         let mut options =
             Tuning { cache: Cache::new_lru_cache(1), ..Tuning::new(None) }.first(Format::Two);
@@ -186,7 +185,7 @@ mod tests {
             (0..KEYS).for_each(|number| db.put(key(2 * number, main), []).unwrap());
         }
         db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        // A file that has only been moved from the first level still has its filter pinned.
+        // Reopen, because an SST trivially moved from L0 still has its filter pinned.
         drop(db);
         DB::open(&options, "/state").unwrap()
     }

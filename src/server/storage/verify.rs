@@ -1,4 +1,4 @@
-//! Reading all files of a store, to find damage before a request does.
+//! Scrubbing: reads all files of a store to detect corruption before a request hits it.
 
 use std::sync::{
     Arc, Weak,
@@ -7,10 +7,11 @@ use std::sync::{
 
 use super::{Error, Snapshot, Storage, snapshot::Moment};
 
-/// Readings that must fail alike: a file may be removed while it is about to be read.
+/// Number of scans that must fail with the same error, since compaction may delete a file just
+/// before it is read.
 const READINGS: usize = 3;
 
-/// What errors say when files are not as they were written.
+/// Error message fragments that indicate corrupt or missing files.
 const OF_DAMAGE: [&str; 5] = [
     "Corruption",
     "No such file",
@@ -19,20 +20,21 @@ const OF_DAMAGE: [&str; 5] = [
     "valid UTF-8",
 ];
 
-/// RocksDB has met damage in some store of this process.
+/// Set when RocksDB reports corruption in any store of this process.
 static SUSPICION: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn suspect() {
     SUSPICION.store(true, Ordering::Relaxed);
 }
 
-/// Whether a read has met damage since the last call.
+/// Returns whether a read has hit corruption since the last call.
 pub(crate) fn take_suspicion() -> bool {
     SUSPICION.swap(false, Ordering::Relaxed)
 }
 
 impl Error {
-    /// Whether it is the data that is wrong, and not the disk, the program or its settings.
+    /// Returns whether the error is caused by corrupt data, as opposed to the disk, the binary or
+    /// its configuration.
     pub fn is_damage(&self) -> bool {
         match self {
             Error::Corrupt { .. } => true,
@@ -45,8 +47,8 @@ impl Error {
 }
 
 impl Storage {
-    /// What is wrong with the files behind a snapshot of this store. They are opened once more,
-    /// since what is cached would hide it. Ends early if the snapshot is no longer wanted.
+    /// Scans the files backing `snapshot` and describes any corruption found. Reopens the files,
+    /// because cached blocks would mask it. Stops early if the snapshot's read is cancelled.
     pub fn damage(&self, of: Snapshot) -> Option<String> {
         let read = || -> Result<(), Error> {
             let Some(generation) = self.shared.engine.look_anew(of.store())? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! The events of one revision, shared by all watchers, with previous versions on demand.
+//! The events of one revision, shared by all watchers, with lazily loaded `prev_kv`.
 
 use std::sync::Arc;
 
@@ -16,23 +16,24 @@ use base::{
 
 /// All events of one revision.
 ///
-/// Each event exists at most twice in encoded form, however many watchers it goes to: on its own,
-/// and with the previous version of its key for watchers that asked for `prev_kv`.
+/// Regardless of the number of watchers, each event is encoded at most twice: with and without
+/// `prev_kv`.
 #[derive(Debug)]
 pub(crate) struct Published {
     pub(crate) revision: Revision,
     pub(crate) events: Arc<[SharedEvent]>,
-    /// Bytes of the encoded events.
+    /// Encoded size of the events.
     pub(crate) size: usize,
-    /// Places of the events that some watcher wants with the previous version, in order. Events
-    /// that created their key are not included: there is no previous version.
+    /// Sorted indexes of the events for which some watcher needs `prev_kv`. Excludes creates, which
+    /// have no previous version.
     wanted: Vec<usize>,
-    /// The events of `wanted`, in the same order.
+    /// The events of `needs_prev` with `prev_kv` set, in the same order.
     previous: OnceCell<Vec<SharedEvent>>,
 }
 
 impl Published {
-    /// `wants_previous` says for which events, by place and key, a watcher asks for `prev_kv`.
+    /// Creates a batch. `wants_prev` reports, by event index and key, whether a watcher needs
+    /// `prev_kv`.
     pub(crate) fn new(
         revision: Revision,
         events: Arc<[SharedEvent]>,
@@ -48,19 +49,18 @@ impl Published {
         Published { revision, events, size, wanted, previous: OnceCell::new() }
     }
 
-    /// Keys that must still be looked up before [`Published::event`] can show previous versions.
+    /// Returns the number of lookups needed before [`SharedBatch::event`] can include `prev_kv`.
     pub(crate) fn missing(&self) -> usize {
         if self.previous.initialized() { 0 } else { self.wanted.len() }
     }
 
-    /// Bytes of the events encoded with their previous versions, as far as those have been loaded.
+    /// Returns the encoded size of the events with `prev_kv`, or 0 if they are not loaded.
     pub(crate) fn previous_size(&self) -> usize {
         self.previous.get().map_or(0, |events| events.iter().map(Message::encoded_len).sum())
     }
 
-    /// The event at a place, sharing its bytes.
-    ///
-    /// With `previous`, the event includes the previous version, if that has been loaded.
+    /// Returns event `i` without copying it. If `prev_kv` is set, the event includes the previous
+    /// version, provided that it has been loaded.
     pub(crate) fn event(&self, at: usize, previous: bool) -> SharedEvent {
         let with_previous = || {
             let wanted = self.wanted.binary_search(&at).ok()?;
@@ -70,7 +70,7 @@ impl Published {
         loaded.unwrap_or(&self.events[at]).clone()
     }
 
-    /// Looks up the previous versions.
+    /// Reads the previous versions from `view`.
     pub(crate) fn look_up(&self, view: &dyn History) -> Result<Vec<SharedEvent>, mvcc::Error> {
         let look_up = |at: &usize| {
             let event = &self.events[*at];
@@ -83,8 +83,7 @@ impl Published {
         self.wanted.iter().map(look_up).collect()
     }
 
-    /// Looks up the previous versions with `look_up`, unless another caller has done so or is doing
-    /// it.
+    /// Loads the previous versions with `fetch`. Concurrent and later callers share the result.
     pub(crate) async fn load_previous<F>(
         &self,
         look_up: impl FnOnce() -> F,
@@ -95,19 +94,19 @@ impl Published {
         self.previous.get_or_try_init(look_up).await.map(|_| ())
     }
 
-    /// [`Published::load_previous`] for a caller that owns it.
+    /// Synchronous [`SharedBatch::load_prev_kvs`] for an owned batch.
     pub(crate) fn with_previous(self, view: &dyn History) -> Result<Published, mvcc::Error> {
         let previous = OnceCell::new_with(Some(self.look_up(view)?));
         Ok(Published { previous, ..self })
     }
 }
 
-/// The key that an event is about.
+/// Returns the key of an event.
 pub(crate) fn key(event: &Event) -> &[u8] {
     event.kv.as_ref().map_or(&[], |kv| &kv.key)
 }
 
-/// Whether the event created its key.
+/// Returns whether the event created its key.
 fn creates(event: &Event) -> bool {
     event.r#type() == EventType::Put
         && event.kv.as_ref().is_some_and(|kv| kv.create_revision == kv.mod_revision)

@@ -11,17 +11,17 @@ use tokio::sync::Notify;
 use crate::watch::event_batch::Published;
 use base::types::Revision;
 
-/// How far a stream may fall behind before it has to read the store instead.
+/// Queue limits beyond which a stream must catch up from the store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FeedBounds {
     pub(crate) batches: usize,
     pub(crate) bytes: usize,
 }
 
-/// What the apply loop has for one stream.
+/// The pending revisions of one stream.
 ///
-/// Invariant: every published revision with an event for the stream has been taken, is in the
-/// queue, or lies within `missed`; and everything missed is later than everything in the queue.
+/// Invariant: every published revision with an event for the stream has been taken, is queued, or
+/// lies within `gap`. The gap is later than all queued revisions.
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     state: Mutex<State>,
@@ -31,14 +31,14 @@ pub(crate) struct Feed {
 #[derive(Debug, Default)]
 struct State {
     queue: VecDeque<Arc<Published>>,
-    /// Bytes of the events in the queue.
+    /// Total size of the queued events.
     bytes: usize,
-    /// Events in the queue.
+    /// Number of queued events.
     events: usize,
     missed: Option<Missed>,
 }
 
-/// Revisions that did not go through the queue: the stream finds them in the store.
+/// An inclusive range of revisions that bypassed the queue and must be read from the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Missed {
     pub(crate) from: Revision,
@@ -46,8 +46,8 @@ pub(crate) struct Missed {
 }
 
 impl Feed {
-    /// Never waits. A full queue is dropped, as the store has everything that is in it: a stream
-    /// that is not read holds nothing, and one that is read catches up.
+    /// Enqueues a revision without blocking. A full queue is replaced by a gap, since the store has
+    /// the same events: a stalled stream then holds no memory, and an active one catches up.
     pub(crate) fn push(&self, published: &Arc<Published>, bounds: FeedBounds) {
         let mut state = self.state();
         let (revision, size) = (published.revision, published.size);
@@ -67,7 +67,7 @@ impl Feed {
         self.changed.notify_one();
     }
 
-    /// Records that the store has moved on without the queue.
+    /// Records revisions that reached the store without being published.
     pub(crate) fn miss(&self, missed: Missed) {
         let mut state = self.state();
         let from = state.missed.map_or(missed.from, |earlier| earlier.from);
@@ -76,24 +76,24 @@ impl Feed {
         self.changed.notify_one();
     }
 
-    /// Everything since the last call: first what was queued, then what was missed.
+    /// Drains the feed. Returns the queued revisions and the gap that follows them.
     pub(crate) fn take(&self) -> (VecDeque<Arc<Published>>, Option<Missed>) {
         let state = mem::take(&mut *self.state());
         (state.queue, state.missed)
     }
 
-    /// Events that wait here. Some of them may only concern other streams.
+    /// Returns the number of queued events, including those that match only other streams.
     pub(crate) fn pending_events(&self) -> usize {
         self.state().events
     }
 
-    /// Returns when there may be something to take.
+    /// Waits until the feed may be non-empty.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds a feed")
+        self.state.lock().expect("feed lock poisoned")
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
         Arc::new(Published::new(revision(raw), Arc::new([event]), |_, _| false))
     }
 
-    /// Pushes `(revision, bytes)` pairs and takes.
+    /// Pushes `(revision, bytes)` pairs and checks the result of `take`.
     #[track_caller]
     fn check(pushes: &[(i64, usize)], queued: &[i64], missed: Option<(i64, i64)>) {
         let feed = Feed::default();
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(missed, Some(Missed { from: revision(6), through: revision(30) }));
         feed.push(&published(31, 1), BOUNDS);
         assert_eq!(feed.pending_events(), 1);
-        assert_eq!(feed.take().0.len(), 1, "taking makes room");
+        assert_eq!(feed.take().0.len(), 1, "take must reset the feed");
         assert_eq!(feed.pending_events(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Reading past changes from the store: how watchers catch up.
+//! History reads, by which unsynced watchers catch up from the store.
 
 use bytes::Bytes;
 
@@ -11,18 +11,18 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// The history of the key space as of one moment.
+/// A point-in-time view of the event history.
 ///
-/// The store's [`View`] implements it; watchers are tested on one that keeps everything in a list.
+/// Implemented by the store's [`View`], and by an in-memory list in tests.
 pub(crate) trait History {
     /// See [`View::revision`].
     fn revision(&self) -> Revision;
 
-    /// See [`View::floor`].
+    /// See [`View::compact_rev`].
     fn floor(&self) -> Option<Revision>;
 
-    /// See [`View::history`]. `from` is not below the floor. If the end is reached, the second
-    /// value is the revision after the newest, even if there was nothing to read.
+    /// See [`View::history`]. `from` must not be compacted. At the end of the history, the returned
+    /// revision is the current revision plus 1, even if nothing was read.
     fn history(
         &self,
         ranges: &[KeyRange],
@@ -30,7 +30,7 @@ pub(crate) trait History {
         max_bytes: usize,
     ) -> Result<(Vec<Change>, Revision), mvcc::Error>;
 
-    /// See [`View::before`].
+    /// See [`View::prev_kv`].
     fn before(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, mvcc::Error>;
 }
 
@@ -57,43 +57,42 @@ impl History for View {
     }
 }
 
-/// Ranges that a read names individually. The store may check each of them for every event, so with
-/// more it is cheaper to take all events and let the stream's index sort them out.
+/// Maximum distinct ranges per read. The store may test every event against each range, so beyond
+/// this it is cheaper to read all events and filter them with the stream's index.
 const RANGES_PER_READ: usize = 64;
 
-/// One bounded read of the history, for watchers of one stream that are about equally far behind.
+/// A bounded history read, shared by watchers of one stream with similar lag.
 #[derive(Debug)]
 pub(crate) struct Read {
     pub(crate) from: Revision,
-    /// Limit for the bytes of the versions that it reads, and again for those of the previous
-    /// versions.
+    /// Size limit, applied separately to the events and to their `prev_kv`s.
     pub(crate) max_bytes: usize,
-    /// The stream's watchers that take part.
+    /// The watchers that the read serves.
     pub(crate) watchers: Vec<Participant>,
     ranges: Vec<KeyRange>,
-    /// Ranges in which events need the previous version of their key.
+    /// Ranges whose events need `prev_kv`.
     previous: Vec<KeyRange>,
 }
 
-/// A watcher that takes part in a read. By the time the read is done, another watcher may have its
-/// id, but never its serial number.
+/// Identifies a watcher across a read. The watch id may be reused before the read completes; the
+/// serial number never is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Participant {
     pub(crate) id: i64,
     pub(crate) serial: u64,
 }
 
-/// What a read found.
+/// The result of a history read.
 #[derive(Debug)]
 pub(crate) enum Chunk {
-    /// The read began below the compaction floor.
+    /// The read started below the compact revision.
     Compacted { floor: Revision },
     Read {
-        /// Oldest first; previous versions are loaded.
+        /// Oldest first, with `prev_kv` loaded.
         changes: Vec<Published>,
         /// The first revision that was not read.
         until: Revision,
-        /// The newest revision in the store.
+        /// The store's current revision.
         revision: Revision,
     },
 }
@@ -112,7 +111,7 @@ impl Read {
         }
     }
 
-    /// Floor and data come from the same view.
+    /// Executes the read. The compact revision and the data come from the same view.
     pub(crate) fn run(&self, view: &dyn History) -> Result<Chunk, mvcc::Error> {
         if let Some(floor) = view.floor()
             && self.from < floor
@@ -137,7 +136,7 @@ impl Read {
     }
 }
 
-/// Adds a range; if there are too many, one that contains every key replaces them.
+/// Adds `range`, collapsing `ranges` to the whole key space if there are too many.
 fn widen(ranges: &mut Vec<KeyRange>, range: &KeyRange) {
     let everything = KeyRange::From(Bytes::new());
     if ranges.first() == Some(&everything) || ranges.contains(range) {

@@ -1,5 +1,5 @@
-//! Which streams or watchers are interested in a key: the hub looks up streams, a stream looks up
-//! watchers.
+//! Index of watched key ranges. The hub uses it to find the streams for a key, and each stream to
+//! find its watchers.
 
 mod interval_tree;
 
@@ -13,20 +13,20 @@ use bytes::Bytes;
 use base::types::KeyRange;
 use interval_tree::{Span, Spans};
 
-/// A set of `(range, id)` pairs that finds the ids whose range contains a given key.
+/// A set of `(range, id)` pairs, queried by key.
 ///
-/// A single key costs one hash. Ranges without an end all match once their start does, so walking
-/// them wastes nothing. Ranges with an end are in a tree ([`spans`]), where those that do not match
-/// cost next to nothing, however many there are and however they overlap.
+/// Single keys cost one hash lookup. Every unbounded range that starts at or before the key
+/// matches, so scanning them wastes no work. Bounded ranges are in an interval tree ([`spans`]),
+/// where non-matching ranges cost almost nothing regardless of their number and overlap.
 #[derive(Debug)]
 pub(crate) struct KeyIndex<Id> {
     keys: HashMap<Bytes, Ids<Id>>,
     spans: Spans<Bytes, Id>,
-    /// Ranges without an end, by start.
+    /// Unbounded ranges, by start key.
     tails: BTreeMap<Bytes, Ids<Id>>,
 }
 
-/// The ids of one range. Nearly always there is only one, which then needs no memory of its own.
+/// The ids for one range. The common case of a single id needs no allocation.
 #[derive(Debug)]
 enum Ids<Id> {
     One(Id),
@@ -70,7 +70,7 @@ impl<Id: Copy + Ord> KeyIndex<Id> {
         }
     }
 
-    /// Calls `found` for each pair whose range contains the key.
+    /// Calls `visit` for each pair whose range contains `key`.
     pub(crate) fn each_match(&self, key: &[u8], mut found: impl FnMut(Id)) {
         if let Some(ids) = self.keys.get(key) {
             ids.each(&mut found);

@@ -1,4 +1,4 @@
-//! A history that keeps everything in a list: watchers are tested on it, and compared with it.
+//! An in-memory history, used in watch tests both as the store and as the reference model.
 
 use std::{
     collections::BTreeMap,
@@ -23,17 +23,17 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// A key space without a store behind it. Clones share it.
+/// An in-memory key space. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct Memory(Arc<Mutex<Past>>);
 
 #[derive(Clone, Default)]
 pub(crate) struct Past {
-    /// Everything that ever happened, compacted or not.
+    /// All changes, including compacted ones.
     pub(crate) changes: Vec<Change>,
     current: BTreeMap<Bytes, KeyValue>,
     floor: Option<Revision>,
-    /// How often a previous version was looked up.
+    /// Number of `prev_kv` lookups.
     pub(crate) looked_up: Arc<AtomicUsize>,
 }
 
@@ -48,8 +48,8 @@ impl Memory {
         WatchHub::with_history(Box::new(open), self.past().revision(), bounds)
     }
 
-    /// One transaction: puts keys with a value, deletes keys without one. `None` if it changed
-    /// nothing.
+    /// Runs one transaction: `Some` puts a key and `None` deletes it. Returns `None` if nothing
+    /// changed.
     pub(crate) fn write(&self, operations: &[(&str, Option<&str>)]) -> Option<Batch> {
         let mut past = self.past();
         let revision = past.revision().next();
@@ -94,7 +94,7 @@ impl Past {
         Some(Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None })
     }
 
-    /// The version of a key before a revision, compacted or not.
+    /// Returns the version of a key before `revision`, ignoring compaction.
     pub(crate) fn version_before(&self, wanted: &[u8], revision: Revision) -> Option<KeyValue> {
         let earlier = self.changes.iter().rev().filter(|change| change.revision < revision);
         let newest =
@@ -121,7 +121,7 @@ impl History for Past {
         from: Revision,
         max_bytes: usize,
     ) -> Result<(Vec<Change>, Revision), mvcc::Error> {
-        assert!(self.floor.is_none_or(|floor| floor <= from), "a read below the floor");
+        assert!(self.floor.is_none_or(|floor| floor <= from), "read is compacted");
         let (mut found, mut bytes) = (Vec::new(), 0);
         for change in self.changes.iter().filter(|change| change.revision >= from) {
             if bytes >= max_bytes {

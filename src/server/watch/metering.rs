@@ -1,29 +1,29 @@
-//! How a stream reports its work to the rate limits, which are a layer above.
+//! Hooks through which a watch stream reports its work to the rate limiter in the layer above.
 
 use futures::future::BoxFuture;
 
 use crate::storage::metering::Meter;
 use base::{proto::etcdserverpb::WatchResponse, types::KeyRange};
 
-/// Prices the work of one stream.
+/// Accounts for the work of one stream.
 pub trait Metering: Send + Sync {
-    /// Waits until history may be read for a watcher that is `behind` by so many revisions. `None`
-    /// while nothing is priced.
+    /// Waits for permission to read history for a watcher that is `lag` revisions behind. Yields
+    /// `None` while rate limiting is off.
     fn admit(
         &self,
         range: KeyRange,
         behind: i64,
     ) -> BoxFuture<'static, Option<Box<dyn ReplayTicket>>>;
 
-    /// Counts events that are delivered as they happen.
+    /// Records events delivered to synced watchers.
     fn count(&self, responses: &mut dyn Iterator<Item = &WatchResponse>);
 }
 
-/// Permission for one read of the history, which is paid for when this is dropped.
+/// A permit for one history read. The cost is charged on drop.
 pub trait ReplayTicket: Send {
-    /// Measures the read.
+    /// Returns the meter for the read.
     fn meter(&self) -> Meter;
 
-    /// Reports the responses that were made of it.
+    /// Records the responses that the read produced.
     fn found(&mut self, responses: &mut dyn Iterator<Item = &WatchResponse>);
 }

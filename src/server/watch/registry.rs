@@ -1,4 +1,4 @@
-//! The streams and what they watch, so that each revision goes where it is wanted.
+//! Registry of streams and their watched ranges. Routes each revision to the matching streams.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -13,19 +13,19 @@ use crate::watch::{
 };
 use base::types::KeyRange;
 
-/// Names a stream on this member; never reused.
+/// Member-local stream id; never reused.
 pub(crate) type StreamId = u64;
 
 #[derive(Default)]
 pub(crate) struct Registry {
     next_id: StreamId,
-    /// In order, so that streams are woken in the same order in every run of a simulation.
+    /// Ordered, so that streams wake in a deterministic order in simulation.
     subscribers: BTreeMap<StreamId, Subscriber>,
     interests: KeyIndex<Interest>,
     watchers: usize,
 }
 
-/// A stream that watches a range, with or without asking for `prev_kv`.
+/// A stream's interest in a range, with or without `prev_kv`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Interest {
     stream: StreamId,
@@ -34,7 +34,7 @@ struct Interest {
 
 struct Subscriber {
     feed: Arc<Feed>,
-    /// For each range and `prev_kv`, how many watchers there are beyond the first.
+    /// Number of watchers beyond the first, per range and `prev_kv` flag.
     more: HashMap<(KeyRange, bool), usize>,
 }
 
@@ -46,7 +46,7 @@ impl Registry {
         id
     }
 
-    /// Removes a stream that has no watchers any more.
+    /// Removes a stream, which must have no watchers left.
     pub(crate) fn unsubscribe(&mut self, id: StreamId) {
         self.subscribers.remove(&id);
     }
@@ -74,7 +74,7 @@ impl Registry {
         }
     }
 
-    /// Puts a revision into the queues of the streams that watch one of its keys.
+    /// Pushes a revision to every stream that watches one of its keys.
     pub(crate) fn publish(&mut self, batch: Batch, bounds: FeedBounds) {
         fail::fail_point!("event-dropped", |_| ());
         let mut receivers = BTreeSet::new();
@@ -97,14 +97,14 @@ impl Registry {
         }
     }
 
-    /// Tells all streams that the store has moved on without their queues.
+    /// Notifies all streams of revisions that bypassed their queues.
     pub(crate) fn miss(&self, missed: Missed) {
         for subscriber in self.subscribers.values() {
             subscriber.feed.miss(missed);
         }
     }
 
-    /// The feeds of all streams.
+    /// Returns the feeds of all streams.
     pub(crate) fn feeds(&self) -> Vec<Arc<Feed>> {
         self.subscribers.values().map(|subscriber| Arc::clone(&subscriber.feed)).collect()
     }

@@ -1,4 +1,4 @@
-//! Building responses: which revisions share one, and how much is made ready at a time.
+//! Builds watch responses: batches revisions, and bounds how much is buffered at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,22 +14,22 @@ use base::{
     types::Revision,
 };
 
-/// How many responses a stream makes of what waits for it, and of what size.
+/// Limits on the number and size of responses built from a stream's backlog.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseBounds {
-    /// Responses with a single revision that are made ready before any has several.
+    /// Number of single-revision responses to build before batching starts.
     pub(crate) separate: usize,
-    /// Revisions in one response.
+    /// Maximum revisions per response.
     pub(crate) revisions: usize,
-    /// Bytes of the events in a response that has several revisions.
+    /// Maximum event bytes in a multi-revision response.
     pub(crate) bytes: usize,
-    /// Bytes of the events in all responses that are ready, not counting the last revision.
+    /// Maximum event bytes in all buffered responses, not counting the last revision.
     pub(crate) ready_bytes: usize,
 }
 
-/// What is to be sent next to some watchers of a stream.
+/// Accumulates the next responses for the watchers of a stream.
 ///
-/// A revision is never split between two responses to a watcher.
+/// A watcher's events of one revision are never split, except by fragmentation.
 pub(crate) struct Responses {
     bounds: ResponseBounds,
     parts: Vec<Part>,
@@ -52,12 +52,12 @@ impl Responses {
         Responses { bounds, parts: Vec::new(), bytes: 0 }
     }
 
-    /// Whether these should be sent before another revision is added.
+    /// Returns whether the responses should be sent before adding another revision.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes >= self.bounds.ready_bytes
     }
 
-    /// Adds the events of the next revision that these watchers want; the index must know them.
+    /// Adds the events of the next revision that match `watchers`, which must be in `index`.
     pub(crate) fn add(
         &mut self,
         published: &Published,
@@ -81,9 +81,8 @@ impl Responses {
         }
     }
 
-    /// Adds the responses to `outbox` in the order in which they are to be sent: by their first
-    /// revision, then by watcher. Their headers have the revision `head`, or else the newest
-    /// revision in each.
+    /// Appends the responses to `outbox`, ordered by first revision and then watch id. The header
+    /// revision is `head` if given, otherwise the last revision in the response.
     pub(crate) fn finish(
         mut self,
         outbox: &mut VecDeque<WatchResponse>,
@@ -101,7 +100,8 @@ impl Responses {
         }
     }
 
-    /// The part for a watcher's events of a revision, which take at most `bytes_max` bytes.
+    /// Returns the response that takes a watcher's events at `revision`, starting a new one if
+    /// necessary. `max_bytes` is an upper bound on their size.
     fn part(
         &mut self,
         (watch_id, watcher): (i64, &mut Watcher),

@@ -1,4 +1,4 @@
-//! A stream and what drives it: waiting for the apply loop, and reading the store.
+//! The async driver of a watch stream: waits for the apply loop and runs store reads.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -17,19 +17,19 @@ use crate::{
 };
 use base::proto::etcdserverpb::{WatchRequest, WatchResponse};
 
-/// One client's watch stream. Dropping it ends it.
+/// A client's watch stream. Closed on drop.
 pub struct Session {
     hub: WatchHub,
     stream: Stream,
-    /// The store is being read. New revisions wait for that: otherwise they could overtake a
-    /// watcher that has nearly caught up again and again, and reads are short.
+    /// The store read in flight. Delivery of new revisions pauses during it; otherwise a nearly
+    /// synced watcher might never catch up. Reads are short.
     reading: Option<BoxFuture<'static, Result<Found, mvcc::Error>>>,
-    /// Waiting for a turn to read the history. New revisions are delivered meanwhile.
+    /// The pending acquisition of a read permit. New revisions are still delivered meanwhile.
     turn: Option<BoxFuture<'static, (OwnedSemaphorePermit, Ticket)>>,
     metering: Option<Box<dyn Metering>>,
 }
 
-/// `None` while nothing is priced.
+/// `None` while rate limiting is off.
 type Ticket = Option<Box<dyn ReplayTicket>>;
 
 enum Found {
@@ -43,35 +43,36 @@ impl Session {
         Session { hub, stream, reading: None, turn: None, metering: None }
     }
 
-    /// Subjects the stream to rate limits.
+    /// Enables rate limiting for the stream.
     pub fn metered(self, metering: impl Metering + 'static) -> Session {
         Session { metering: Some(Box::new(metering)), ..self }
     }
 
-    /// Takes a request from the client. [`Session::ready_responses`] must have been taken.
+    /// Handles a client request. [`Session::ready_responses`] must have been drained first.
     pub fn request(&mut self, request: WatchRequest) {
         self.stream.request(request);
     }
 
-    /// Refuses a request for a watcher that the caller may not have, with the reason.
+    /// Rejects an unauthorized create request with `reason`.
     pub fn refuse(&mut self, reason: String) {
         self.stream.refuse(reason);
     }
 
-    /// Ends an interval after which idle watchers that asked for it are told their progress.
+    /// Ends a progress notification interval. Idle watchers with `progress_notify` are then
+    /// notified.
     pub fn tick(&mut self) {
         self.stream.tick();
     }
 
-    /// The responses to earlier input that have not been taken, in order.
+    /// Drains the buffered responses, in order.
     pub fn ready_responses(&mut self) -> VecDeque<WatchResponse> {
         self.stream.take_responses()
     }
 
-    /// The next response; its header has only a revision. Nothing is lost if the future is dropped.
+    /// Returns the next response, with only `revision` set in its header. Cancel-safe.
     ///
     /// # Errors
-    /// This member can't read its store; the stream can't continue.
+    /// Fails if the store cannot be read, which is fatal for the stream.
     pub async fn next_response(&mut self) -> Result<WatchResponse, mvcc::Error> {
         loop {
             if let Some(response) = self.stream.next_response() {
@@ -103,7 +104,7 @@ impl Session {
         }
     }
 
-    /// Waits for new revisions and, if the history has to be read, for a turn to do so.
+    /// Waits for new revisions and, if any watcher is unsynced, for a read permit.
     async fn wait(&mut self) {
         if !self.stream.is_catching_up() {
             self.turn = None;
@@ -114,9 +115,9 @@ impl Session {
                 OptionFuture::from(self.metering.as_ref().map(|it| it.admit(range, behind)));
             let turn = Arc::clone(&self.hub.shared.turns).acquire_owned();
             self.turn = Some(Box::pin(async {
-                // First, so that a tenant in debt holds none of the turns.
+                // Pass the rate limit first, so that a throttled tenant holds no read permit.
                 let ticket = ticket.await.flatten();
-                (turn.await.expect("the line is never closed"), ticket)
+                (turn.await.expect("semaphore is never closed"), ticket)
             }));
         }
         let Some(turn) = &mut self.turn else {
@@ -135,7 +136,7 @@ impl Session {
 }
 
 impl WatchHub {
-    /// Runs a read on a fresh view; the permit is returned afterwards.
+    /// Runs a history read on a new view, then releases the permit.
     async fn read(
         self,
         read: Read,
@@ -151,7 +152,7 @@ impl WatchHub {
         .await
     }
 
-    /// Looks up previous versions once, however many streams want them.
+    /// Loads previous versions, once for all streams.
     async fn load_previous(self, lacking: Vec<Arc<Published>>) -> Result<Found, mvcc::Error> {
         for published in lacking {
             let look_up = async || {
@@ -177,7 +178,7 @@ mod tests {
     use crate::watch::{Bounds, feed::FeedBounds, memory::Memory, responses::ResponseBounds};
     use base::proto::etcdserverpb::{WatchCreateRequest, watch_request::RequestUnion};
 
-    /// Watches everything, with previous versions.
+    /// Watches all keys with `prev_kv`.
     async fn watch_everything(hub: &WatchHub) -> Session {
         let mut session = hub.open(1 << 20);
         let create = WatchCreateRequest {

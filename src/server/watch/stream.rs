@@ -1,9 +1,10 @@
-//! One watch stream as a state machine: requests, events and history in, responses out.
+//! The state machine of one watch stream: consumes requests, events and history, and produces
+//! responses.
 //!
-//! It has no clock, no task and no socket; [`super::session`] feeds it. A watcher is in one of two
-//! places: *live*, where it gets what comes through the feed, or *catching up*, where it gets what
-//! reads of the history find. `position` is how far the feed has been delivered; a watcher that has
-//! read past it goes live, and from there on no event can slip between the two.
+//! It has no clock, task or I/O; [`super::session`] drives it. A watcher is either *synced* and
+//! served from the feed, or *unsynced* and served by history reads. `position` is the revision up
+//! to which the feed has been delivered. A watcher becomes synced once it has read past `position`,
+//! so no event is lost in the transition.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -30,7 +31,7 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// Refusals of a new watcher, in etcd's words: clients compare them.
+/// Cancel reasons for rejected watchers. Identical to etcd's, because clients compare them.
 pub(super) mod refusal {
     pub(super) const BEFORE_HISTORY: &str =
         "etcdserver: mvcc: required revision has been compacted";
@@ -38,19 +39,19 @@ pub(super) mod refusal {
     pub(crate) const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 }
 
-/// Watchers that are at most this many revisions ahead of the one whose turn it is read with it.
-/// After a snapshot these are all watchers; one that is far behind does not hold up those that have
-/// nearly caught up.
+/// Watchers at most this many revisions ahead of the scheduled watcher share its read. After a
+/// snapshot install that covers all watchers, yet a watcher far behind does not delay nearly synced
+/// ones.
 const SHARED_READ_REVISIONS: i64 = 1000;
 
-/// Previous versions that are looked up directly. The apply loop has just read them to write the
-/// versions that replace them, so each takes microseconds; more are looked up on another thread.
+/// Maximum `prev_kv` lookups done inline; more are moved to another thread. The apply loop has just
+/// read these versions, so each lookup takes microseconds.
 pub(crate) const LOOK_UPS_AT_ONCE: usize = 64;
 
-/// Ids that are kept for a client that never cancels watchers that were already canceled.
+/// Maximum ids retained for a client that never cancels its compacted watchers.
 const CANCELED_MAX: usize = 4096;
 
-/// Requests for progress that may wait for an answer; etcd's stream holds this many responses.
+/// Maximum pending progress requests: the size of etcd's per-stream response buffer.
 const PROGRESS_REQUESTS_MAX: usize = 128;
 
 pub(crate) struct Stream {
@@ -58,18 +59,18 @@ pub(crate) struct Stream {
     max_response_bytes: usize,
     live: BTreeMap<i64, Watcher>,
     catching_up: BTreeMap<i64, Watcher>,
-    /// The ids of all watchers, whether live or catching up.
+    /// Index of all watchers, synced or not.
     index: KeyIndex<i64>,
-    /// Ids of watchers that a compaction canceled: as in etcd, they are not free until the client
-    /// cancels them, too.
+    /// Ids of watchers canceled by compaction. As in etcd, an id stays reserved until the client
+    /// also cancels it.
     canceled: BTreeSet<i64>,
     next_id: i64,
     next_serial: u64,
-    /// The watcher that last had its turn to read the history.
+    /// Round-robin cursor: the watcher last scheduled for a history read.
     last_turn: i64,
-    /// All live watchers have been sent everything up to here.
+    /// All synced watchers have been sent all events up to this revision.
     position: Revision,
-    /// What was taken from the feed, what was missed after it, and the head that this leads to.
+    /// Revisions drained from the feed, the gap after them, and the head once both are handled.
     inbox: VecDeque<Arc<Published>>,
     missed: Option<Missed>,
     upcoming: Revision,
@@ -101,20 +102,20 @@ impl Stream {
         }
     }
 
-    /// The next response to send. Its header has only a revision.
+    /// Pops the next response. Only `revision` is set in its header.
     ///
-    /// All responses should be taken before there is any other input, which limits them to the
-    /// result of one input.
+    /// Callers should drain all responses before providing more input, which bounds the buffer to
+    /// the output of one input.
     pub(crate) fn next_response(&mut self) -> Option<WatchResponse> {
         self.outbox.pop_front()
     }
 
-    /// All that [`Stream::next_response`] would return, in order.
+    /// Drains all buffered responses, in order.
     pub(crate) fn take_responses(&mut self) -> VecDeque<WatchResponse> {
         mem::take(&mut self.outbox)
     }
 
-    /// The same without taking them.
+    /// Iterates over the buffered responses.
     pub(crate) fn responses(&self) -> impl Iterator<Item = &WatchResponse> {
         self.outbox.iter()
     }
@@ -123,7 +124,7 @@ impl Stream {
         !self.outbox.is_empty()
     }
 
-    /// Empty requests are ignored.
+    /// Handles a client request. Empty requests are ignored.
     pub(crate) fn request(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create),
@@ -133,7 +134,7 @@ impl Stream {
         }
     }
 
-    /// Refuses a request for a watcher that the caller may not have.
+    /// Rejects a create request with `reason`.
     pub(crate) fn refuse(&mut self, reason: String) {
         let mut refused = response(NO_WATCHER, Some(self.subscription.hub.head()));
         (refused.created, refused.canceled) = (true, true);
@@ -141,7 +142,7 @@ impl Stream {
         self.outbox.push_back(refused);
     }
 
-    /// Each request gets an answer, but while watchers are catching up, one answer is for all.
+    /// Queues a progress request. Requests are coalesced into one while any watcher is unsynced.
     fn request_progress(&mut self) {
         self.progress_requests = match self.catching_up.is_empty() {
             true => (self.progress_requests + 1).min(PROGRESS_REQUESTS_MAX),
@@ -149,14 +150,14 @@ impl Stream {
         };
     }
 
-    /// An interval of progress notification has ended.
+    /// Ends a progress notification interval.
     pub(crate) fn tick(&mut self) {
         self.interval_ended = true;
     }
 
-    /// Delivers what came through the feed, until there are responses to send or nothing is left.
+    /// Delivers revisions from the feed until there is a response to send or the feed is empty.
     ///
-    /// Returns revisions whose previous versions have to be loaded before it can continue.
+    /// Returns the batches whose previous versions must be loaded before delivery can continue.
     pub(crate) fn advance(&mut self) -> Vec<Arc<Published>> {
         while self.outbox.is_empty() {
             self.fill_inbox();
@@ -172,7 +173,7 @@ impl Stream {
         Vec::new()
     }
 
-    /// Turns the inbox into responses, as far as there is room; see [`Stream::advance`].
+    /// Converts the inbox to responses, up to the size limit. See [`Stream::advance`].
     fn deliver(&mut self) -> Vec<Arc<Published>> {
         let lacking = self.lacking();
         if !lacking.is_empty() {
@@ -191,7 +192,7 @@ impl Stream {
         Vec::new()
     }
 
-    /// Whether a watcher needs previous versions for this revision that have not been loaded.
+    /// Returns whether a synced watcher needs a `prev_kv` of `batch` that is not loaded yet.
     fn lacks_previous(&self, published: &Published) -> bool {
         let mut lacks = false;
         if published.missing() > 0 {
@@ -207,7 +208,7 @@ impl Stream {
         lacks
     }
 
-    /// The next revisions that lack previous versions: one, or several if they need few look-ups.
+    /// Returns the next batch that needs previous versions, and more if they need few lookups.
     fn lacking(&self) -> Vec<Arc<Published>> {
         let mut keys = 0;
         let few = |published: &&Arc<Published>| {
@@ -219,17 +220,17 @@ impl Stream {
         next.filter(|published| self.lacks_previous(published)).take_while(few).cloned().collect()
     }
 
-    /// Returns when [`Stream::advance`] may have more to deliver.
+    /// Waits until [`Stream::advance`] may have more to deliver.
     pub(crate) async fn changed(&self) {
         self.subscription.feed.changed().await;
     }
 
-    /// Whether any watcher waits for a [`Stream::next_read`].
+    /// Returns whether any watcher needs a [`Stream::next_read`].
     pub(crate) fn is_catching_up(&self) -> bool {
         !self.catching_up.is_empty()
     }
 
-    /// The range of the watcher that reads next, and by how many revisions it is behind.
+    /// Returns the range and the lag, in revisions, of the next watcher to read.
     pub(crate) fn next_reader(&self) -> Option<(KeyRange, i64)> {
         let (_, watcher) = self.next_turn()?;
         Some((watcher.range.clone(), self.position.get() - watcher.next.get()))
@@ -240,10 +241,10 @@ impl Stream {
         self.catching_up.range(after).chain(&self.catching_up).next()
     }
 
-    /// The next read of the history, by turns; its result goes to [`Stream::read`].
+    /// Schedules the next history read, round-robin. Pass its result to [`Stream::finish_read`].
     ///
-    /// If nothing is delivered in between, a watcher that reads up to the newest revision goes
-    /// live: the read includes everything that was delivered before it.
+    /// If nothing is delivered in between, a watcher that reads up to the current revision becomes
+    /// synced, because the read covers everything delivered before it.
     pub(crate) fn next_read(&mut self) -> Option<Read> {
         let (turn, from) = self.next_turn().map(|(id, watcher)| (*id, watcher.next))?;
         self.last_turn = turn;
@@ -258,12 +259,12 @@ impl Stream {
         Some(read)
     }
 
-    /// Delivers the result of a read to the watchers that took part and still exist.
+    /// Delivers the result of `read` to those of its watchers that still exist.
     pub(crate) fn read(&mut self, read: &Read, chunk: Chunk) {
         match chunk {
             Chunk::Compacted { floor } => self.cancel_below(floor),
             Chunk::Read { changes, until, revision } => {
-                // Taken out for a moment, so that only the watchers that took part are matched.
+                // Temporarily move the read's watchers out, so that only they are matched.
                 let mut readers = BTreeMap::new();
                 for Participant { id, serial } in &read.watchers {
                     if self.catching_up.get(id).is_some_and(|watcher| watcher.serial == *serial) {
@@ -273,8 +274,8 @@ impl Stream {
                 let until = self.catch_up(&mut readers, &changes, revision).unwrap_or(until);
                 for (id, mut watcher) in readers {
                     watcher.next = watcher.next.max(until);
-                    // Everything that it still needs will come through the feed: none of it was
-                    // delivered already, or published before the watcher was registered.
+                    // The feed covers all remaining revisions only if none of them was already
+                    // delivered, or published before the watcher was registered.
                     let fed = watcher.next > self.position.max(watcher.registered);
                     let place = match fed {
                         true => &mut self.live,
@@ -316,7 +317,7 @@ impl Stream {
         self.outbox.push_back(WatchResponse { created: true, ..response(id, Some(head)) });
     }
 
-    /// An unknown id is ignored.
+    /// Cancels a watcher. Unknown ids are ignored.
     fn cancel(&mut self, id: i64) {
         if self.remove(id).is_some() || self.canceled.remove(&id) {
             let head = self.subscription.hub.head();
@@ -346,11 +347,11 @@ impl Stream {
         Some(watcher)
     }
 
-    /// Fills the inbox from the feed if it is empty.
+    /// Refills an empty inbox from the feed.
     fn fill_inbox(&mut self) {
         if self.inbox.is_empty() {
             self.finish_inbox();
-            // In this order: everything published up to this head is in the feed by now.
+            // Read the head first, so that the feed contains everything up to it.
             self.upcoming = self.subscription.hub.head();
             (self.inbox, self.missed) = self.subscription.feed.take();
         }
@@ -359,8 +360,8 @@ impl Stream {
         }
     }
 
-    /// Everything taken from the feed has been delivered: later revisions were missed, or concern
-    /// no watcher here.
+    /// Advances `position` once the inbox is delivered. The remaining revisions are either in the
+    /// gap or match no watcher of this stream.
     fn finish_inbox(&mut self) {
         if let Some(missed) = self.missed.take() {
             self.demote(missed);
@@ -368,7 +369,7 @@ impl Stream {
         self.position = self.position.max(self.upcoming);
     }
 
-    /// Lets watchers that may have missed something read it from the history.
+    /// Marks the watchers that may have events in `gap` as unsynced.
     fn demote(&mut self, missed: Missed) {
         let behind = self.live.extract_if(.., |_, watcher| watcher.next <= missed.through);
         for (id, mut watcher) in behind {
@@ -379,8 +380,8 @@ impl Stream {
         self.subscription.count_catching_up(self.catching_up.len());
     }
 
-    /// Turns what was read into responses. Returns the first revision for which there was no room:
-    /// it is read again.
+    /// Converts history to responses. Returns the first revision that did not fit and must be read
+    /// again.
     fn catch_up(
         &mut self,
         readers: &mut BTreeMap<i64, Watcher>,
@@ -401,7 +402,7 @@ impl Stream {
         left.map(|published| published.revision)
     }
 
-    /// Cancels the watchers whose history is gone.
+    /// Cancels the watchers whose next revision is compacted.
     fn cancel_below(&mut self, floor: Revision) {
         let below = self.catching_up.iter().filter(|(_, watcher)| watcher.next < floor);
         let ids: Vec<i64> = below.map(|(id, _)| *id).collect();
@@ -422,7 +423,7 @@ impl Stream {
         self.canceled.insert(id);
     }
 
-    /// Reports the watchers' progress, if that was asked for and everything is delivered.
+    /// Sends any due progress notifications. Called only when everything has been delivered.
     fn report_progress(&mut self) {
         let position = self.position;
         if mem::take(&mut self.interval_ended) {
@@ -432,11 +433,11 @@ impl Stream {
                 }
             }
         }
-        // This runs after every request and delivery, and what follows visits all watchers.
+        // Check first: this runs after every request and delivery, and the body is O(watchers).
         if self.progress_requests > 0 && self.catching_up.is_empty() {
             let requests = mem::take(&mut self.progress_requests);
-            // As in etcd, a request goes unanswered while a watcher is still being created, or was
-            // cancelled but still holds its id.
+            // As in etcd, the request is dropped while a watcher starts at a future revision, or
+            // was canceled but still holds its id.
             let all_hear = self.live.values().all(|watcher| watcher.may_hear_of(position));
             if !self.live.is_empty() && all_hear && self.canceled.is_empty() {
                 let answers = (0..requests).map(|_| response(NO_WATCHER, Some(position)));
@@ -447,8 +448,8 @@ impl Stream {
 }
 
 impl Drop for Stream {
-    /// Removes one watcher at a time: the apply loop waits meanwhile, and a stream may have
-    /// thousands.
+    /// Takes the registry lock once per watcher, because the lock blocks the apply loop and a
+    /// stream may have thousands of watchers.
     fn drop(&mut self) {
         for watcher in self.live.values().chain(self.catching_up.values()) {
             self.subscription.remove(&watcher.range, watcher.prev_kv);

@@ -1,4 +1,4 @@
-//! One watcher: what it was asked to deliver, and how far it has got.
+//! A single watcher: its options and delivery position.
 
 use std::mem;
 
@@ -16,46 +16,45 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// The id in answers to requests that could not be served, and in answers about many watchers at
-/// once.
+/// The watch id of rejected creates and of stream-wide progress responses.
 pub(crate) const NO_WATCHER: i64 = -1;
 
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    /// Distinguishes watchers of one stream that had the same id, one after the other.
+    /// Distinguishes successive watchers that reuse an id on the same stream.
     pub(crate) serial: u64,
     pub(crate) range: KeyRange,
-    /// The requested start; `None` for everything after the creation. Revisions below it must not
-    /// be mentioned.
+    /// The requested start revision; `None` starts after creation. Events and progress below it
+    /// must not be sent.
     start: Option<Revision>,
-    /// Revisions after this one come through the feed; earlier ones did not.
+    /// Head revision at registration. Only later revisions arrive through the feed.
     pub(crate) registered: Revision,
-    /// The watcher has been sent everything below this, and nothing from here on.
+    /// The first revision not yet sent.
     ///
-    /// For a live watcher, this is where it went live: from there on it gets what comes.
+    /// Not advanced while the watcher is synced: it stays at the revision where the feed took over.
     pub(crate) next: Revision,
     pub(crate) prev_kv: bool,
-    /// Where its last response is among those that are being made; any number if it has none there.
+    /// Index of this watcher's last response in the current builder; arbitrary if it has none.
     pub(crate) last_part: usize,
-    /// Its client takes large responses in fragments.
+    /// The client accepts fragmented responses.
     pub(crate) fragment: bool,
     progress: Progress,
     without_puts: bool,
     without_deletes: bool,
 }
 
-/// Whether a watcher is told its progress when nothing happens.
+/// The progress notification mode of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     OnRequest,
-    /// At the end of each interval in which it was idle.
+    /// At the end of each interval without events.
     WhenIdle {
         idle: bool,
     },
 }
 
 impl Watcher {
-    /// `head` is the newest revision when the watcher was registered.
+    /// Creates a watcher. `head` is the latest published revision at registration.
     pub(crate) fn new(
         request: &WatchCreateRequest,
         range: KeyRange,
@@ -81,7 +80,7 @@ impl Watcher {
         }
     }
 
-    /// Whether the watcher still has to be sent an event of a revision.
+    /// Returns whether `event` at `revision` is unsent and passes the filters.
     pub(crate) fn wants(&self, revision: Revision, event: &Event) -> bool {
         self.next <= revision
             && match event.r#type() {
@@ -90,7 +89,8 @@ impl Watcher {
             }
     }
 
-    /// The event at a place, as this watcher sees it; it now counts as active.
+    /// Returns event `i` of `batch` in the form this watcher requested, and marks the watcher
+    /// active.
     pub(crate) fn take(&mut self, published: &Published, place: usize) -> SharedEvent {
         if let Progress::WhenIdle { idle } = &mut self.progress {
             *idle = false;
@@ -98,8 +98,7 @@ impl Watcher {
         published.event(place, self.prev_kv)
     }
 
-    /// Begins another interval; returns whether the watcher was idle in the previous one and wants
-    /// to be told its progress.
+    /// Starts a new progress interval. Returns whether a notification is due for the previous one.
     pub(crate) fn ends_interval_idle(&mut self) -> bool {
         match &mut self.progress {
             Progress::OnRequest => false,
@@ -107,13 +106,14 @@ impl Watcher {
         }
     }
 
-    /// A watcher that was to begin at a later revision can't be told that it has seen this one.
+    /// Returns whether `revision` has reached the start revision, so that it may be reported as
+    /// progress.
     pub(crate) fn may_hear_of(&self, revision: Revision) -> bool {
         self.start.is_none_or(|start| start <= revision)
     }
 }
 
-/// A response without events. If there is no revision, the header says 0.
+/// Builds a response without events. `None` sets the header revision to 0.
 pub(crate) fn response(id: i64, revision: Option<Revision>) -> WatchResponse {
     let revision = revision.map_or(0, Revision::get);
     WatchResponse {
@@ -123,7 +123,7 @@ pub(crate) fn response(id: i64, revision: Option<Revision>) -> WatchResponse {
     }
 }
 
-/// Splits a response that is not below `max_bytes`; each part has at least one event.
+/// Splits a response of `max_bytes` or more into fragments of at least one event each.
 pub(crate) fn fragments(whole: WatchResponse, max_bytes: usize) -> Vec<WatchResponse> {
     if whole.encoded_len() < max_bytes || whole.events.len() < 2 {
         return vec![whole];
@@ -144,7 +144,7 @@ pub(crate) fn fragments(whole: WatchResponse, max_bytes: usize) -> Vec<WatchResp
     parts
 }
 
-/// Bytes that a message of `length` bytes takes as one of a response's events.
+/// Returns the encoded size of an `events` field entry with a payload of `length` bytes.
 fn field_size(length: usize) -> usize {
     const EVENTS_FIELD: u32 = 11;
     encoding::key_len(EVENTS_FIELD) + encoding::encoded_len_varint(length as u64) + length
@@ -155,8 +155,7 @@ mod tests {
     use super::*;
     use base::proto::mvccpb::KeyValue;
 
-    /// Splits events with values of the given sizes, and checks the sizes of the values in each
-    /// part.
+    /// Fragments events with the given value sizes, and checks the value sizes in each fragment.
     #[track_caller]
     fn check(max_bytes: usize, values: &[usize], parts: &[&[usize]]) {
         let event = |bytes: &usize| {
@@ -174,7 +173,7 @@ mod tests {
             assert_eq!(
                 part.fragment,
                 at + 1 < split.len(),
-                "all but the last say that more follows"
+                "all but the last must set `fragment`"
             );
             assert_eq!(part.watch_id, 7);
             assert!(part.encoded_len() < max_bytes || part.events.len() == 1);

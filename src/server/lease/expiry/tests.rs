@@ -1,4 +1,4 @@
-//! When leases expire, and what other members are told about it.
+//! Tests of lease expiry and checkpoint scheduling.
 
 use super::*;
 
@@ -85,10 +85,10 @@ fn a_new_leader_spreads_leases_that_would_run_out_together() {
     assert_eq!([due(9), due(10), due(11), due(12)], [0, 750, 1500, 2000]);
 }
 
-/// What the next leader will add.
+/// The extension that the next leader will add.
 const EXTENSION: Duration = Duration::from_millis(200);
 
-/// What others should be told after this many seconds.
+/// Returns the checkpoints due `after` seconds from `start`.
 fn told(queue: &ExpiryQueue, start: Instant, after: f64, pace: Pace) -> Vec<(i64, i64)> {
     let checkpoints = queue.checkpoints(start + SECOND.mul_f64(after), (pace, EXTENSION));
     checkpoints.map(|(id, left)| (id.get(), left)).collect()
@@ -116,7 +116,7 @@ fn of_a_lease_that_nobody_renews_others_are_told_soon_after_a_takeover() {
     queue.renew(renewed.id, start);
     assert_eq!(told(&queue, start, 11.0, Pace::Steady), []);
     assert_eq!(told(&queue, start, 11.5, Pace::Steady), [(1, 90)]);
-    // At once if this leader stops in order; and for a long lease soon, too.
+    // A graceful shutdown checkpoints immediately, and a long lease is checkpointed early too.
     assert_eq!(told(&queue, start, 3.5, Pace::Last), [(1, 98)]);
     queue.promote(&[lease(3, 1_000_000, None)], start, SECOND);
     assert_eq!(told(&queue, start, 30.0, Pace::Steady), []);
@@ -141,12 +141,12 @@ fn others_may_believe_that_less_is_left_from_the_moment_on_when_they_are_to_be_t
     queue.grant(granted, start);
     assert!(!queue.is_short(id));
     queue.telling(id);
-    assert!(queue.is_short(id), "it may be in the log");
-    assert_eq!(told(&queue, start, 9.0, Pace::Steady), [], "once is enough");
+    assert!(queue.is_short(id), "checkpoint may be in the log");
+    assert_eq!(told(&queue, start, 9.0, Pace::Steady), [], "already in flight");
     queue.renew(id, start);
-    assert!(queue.is_short(id), "a renewal changes nothing of it");
+    assert!(queue.is_short(id), "must survive a renewal");
     queue.resume(start, SECOND);
-    assert!(queue.is_short(id), "nor does a pause");
+    assert!(queue.is_short(id), "must survive a resume");
     queue.untold(id);
     assert!(!queue.is_short(id));
     queue.telling(id);

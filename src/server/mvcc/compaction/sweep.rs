@@ -1,4 +1,4 @@
-//! The first pass of a round: through the index, where a key's versions are next to each other.
+//! First pass of a compaction round: scans the index, where the versions of a key are adjacent.
 
 use super::ROWS_PER_WRITE;
 use crate::{
@@ -10,16 +10,16 @@ use crate::{
 };
 use base::types::SubRevision;
 
-/// Removes the versions that were replaced by the round's floor. Holds 16 bytes for each key that
-/// was changed in the round.
+/// Deletes the versions that are superseded at the round's target revision. Uses 16 bytes of memory
+/// per key modified in the round.
 pub(super) struct Sweep {
-    /// [`Snapshot::store`]: a store that has been installed since is not swept.
+    /// [`Snapshot::store`] at the start. Installing a snapshot invalidates the sweep.
     store: u64,
-    /// As it was when the sweep began.
+    /// State of the round when the sweep started.
     round: CompactionRow,
-    /// The row to go on with; `None` after the last.
+    /// Row key to resume from; `None` once the scan is complete.
     next: Option<Vec<u8>>,
-    /// The last key whose version at the floor was found, escaped.
+    /// The last key (escaped) whose version at the target revision was found.
     key: Vec<u8>,
     kept: Vec<SubRevision>,
 }
@@ -34,14 +34,14 @@ impl Sweep {
         self.store == snapshot.store() && self.round.target == round.target
     }
 
-    /// The revisions of the round that are their key's newest at its floor, in order; `None` until
-    /// all have been found.
+    /// Returns the sorted revisions of the round that are their key's latest at the target
+    /// revision, or `None` until the scan is complete.
     pub(super) fn kept(&self) -> Option<&[SubRevision]> {
         self.next.is_none().then_some(&self.kept)
     }
 
-    /// Looks at up to this many rows. Returns how many revisions it has removed: those that earlier
-    /// rounds have kept, since the second pass does not come to them.
+    /// Scans up to `rows` rows. Also deletes superseded revisions kept by earlier rounds, which the
+    /// second pass does not visit, and returns their count.
     pub(super) fn go_on(
         &mut self,
         snapshot: &Snapshot,

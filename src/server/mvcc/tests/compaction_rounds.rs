@@ -1,4 +1,4 @@
-//! A compaction that is interrupted, overtaken, or finds another store.
+//! Tests compaction rounds interrupted by a restart, a newer compaction or a snapshot install.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,8 @@ use crate::{
 };
 use base::types::SubRevision;
 
-/// Revisions 2 to 31, with the floor at 30. A round towards 7 has kept `c`, since deleted, and `d`.
+/// Returns a store with revisions 2 to 31 and compact revision 30. An earlier round up to 7 kept
+/// `c` (since deleted) and `d`.
 fn compacted_twice() -> Store {
     let mut store = Store::of(&("c=0,d=0 ".to_owned() + &"a=1,b=1 -a a=2 b=2 -b ".repeat(5)));
     "e=1 -c f=1 -e".split(' ').for_each(|word| store.write(word));
@@ -25,11 +26,12 @@ fn compacted_twice() -> Store {
     store
 }
 
-/// What [`compacted_twice`] leaves.
+/// Revisions of [`compacted_twice`] that survive compaction.
 const LEFT: [i64; 5] = [2, 25, 28, 30, 31];
 
-/// What readers and earlier releases need: each version has its revision, and each revision's key
-/// has a version up to the floor, or that very one.
+/// Checks the invariants that readers and older releases rely on: every index row has its revision
+/// row, and every revision's key has an index row at that revision or at or below the compact
+/// revision.
 fn check_usable(store: &Store) {
     let (snapshot, mut revisions) = (store.storage.snapshot(), BTreeSet::new());
     let mut cursor = snapshot.cursor(Table::Revisions);
@@ -51,7 +53,7 @@ fn check_usable(store: &Store) {
     assert_eq!(store.all(30).unwrap(), "a=2 d=0 e=1 f=1");
 }
 
-/// Takes up to this many of the smallest steps; false if the compaction has ended.
+/// Runs up to `steps` minimal steps. Returns `false` if the compaction has finished.
 fn advance(compactor: &mut Compactor, store: &Store, steps: usize) -> bool {
     (0..steps).all(|_| {
         let step = compactor.step(&store.storage, revision(30), 1).unwrap();

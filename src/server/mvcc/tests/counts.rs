@@ -1,4 +1,4 @@
-//! Counts, which use what earlier ones have found: compared with the keys that are listed.
+//! Checks cached key counts against full listings.
 
 use proptest::prelude::*;
 
@@ -13,13 +13,13 @@ const KEYS: usize = 60;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Deletes those of the keys that exist, and creates the others.
+    /// Deletes the keys that exist and creates the others.
     Toggle(Vec<usize>),
     Compact,
     /// Opens a view, which later counts may use.
     Look,
-    /// With the view and at the revision that many before the newest. An end of `None` is that of
-    /// the key space, a limit of 0 asks for the count alone.
+    /// Counts a range, `view` views and `revisions` revisions back from the latest. `end: None` is
+    /// the end of the key space; `limit: 0` sets `count_only`.
     Count {
         start: usize,
         end: Option<usize>,
@@ -54,7 +54,7 @@ fn counted(view: &View, request: RangeRequest) -> i64 {
     view.range(&RangeRequest { count_only: true, ..request }).unwrap().count
 }
 
-/// Keys that a count would have to walk; `None` if the census is of no help.
+/// Returns the number of keys a count would scan, or `None` if the cache cannot be used.
 fn to_walk(view: &View, from: &str, at: Revision) -> Option<usize> {
     let range = KeyRange::From(from.to_owned().into());
     let plan = view.snapshot().census().unwrap().plan(&range, at, view.revision())?;

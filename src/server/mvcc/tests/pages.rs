@@ -1,4 +1,4 @@
-//! Long answers, which are read in pages: compared with a simple search through a list.
+//! Checks paginated Ranges against a naive in-memory implementation.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -13,12 +13,12 @@ use base::proto::{
     mvccpb::KeyValue,
 };
 
-/// A page has about 256 KiB, and a single read may exceed that by as much again.
+/// A page targets 256 KiB, and one batched read may add as much again.
 const PAGE_BYTES_MAX: usize = 512 << 10;
 
 const KEYS: i64 = 80;
 
-/// Some keys written twice, some deleted, and values long enough for several pages.
+/// Returns a store with overwritten and deleted keys, and enough data for several pages.
 fn filled() -> Store {
     let value = |number: i64| format!("{}{}", number * 7 % 10, "x".repeat(10_000));
     let mut store = Store::new();
@@ -34,7 +34,7 @@ fn filled() -> Store {
     store
 }
 
-/// All existing keys, each read separately.
+/// Reads all live keys with point lookups.
 fn one_by_one(view: &View) -> Vec<KeyValue> {
     let one = |number: i64| {
         let request = RangeRequest { key: format!("key{number:02}").into(), ..Default::default() };
@@ -63,7 +63,7 @@ fn expected(all: &[KeyValue], newest: i64, request: &RangeRequest) -> RangeRespo
     if request.sort_order() == SortOrder::Descend {
         kvs.reverse();
     }
-    // Equal keys stay in key order, even in a descending sort.
+    // Ties stay in key order, even in a descending sort.
     let place = |kv: &KeyValue| match request.sort_target() {
         SortTarget::Key => (0, Bytes::new()),
         SortTarget::Version => (kv.version, Bytes::new()),
@@ -147,7 +147,8 @@ fn a_long_answer_is_never_in_memory_as_a_whole() {
 
 const LARGE_BYTES: usize = 600 << 10;
 
-/// Lists values of these sizes, forwards and backwards, with a limit and without.
+/// Lists values of the given sizes in both directions, with and without a limit, and checks that no
+/// page has more than one large value.
 #[track_caller]
 fn check_one_large_value_on_each_page(sizes: &[usize]) {
     let mut store = Store::new();

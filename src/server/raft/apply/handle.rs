@@ -1,4 +1,5 @@
-//! The state machine as openraft sees it: hands entries and snapshots to the apply thread.
+//! openraft's state machine interface, implemented by forwarding entries and snapshots to the apply
+//! thread.
 
 use std::io;
 
@@ -28,13 +29,13 @@ use crate::{
 };
 use base::log::Log;
 
-/// Entries applied with one write, at most.
+/// Maximum entries per write.
 const BATCH_ENTRIES_MAX: usize = 4096;
 
-/// Jobs waiting for the apply thread. openraft gives one at a time; a snapshot may come on top.
+/// Capacity of the apply queue. openraft submits one batch at a time, plus possibly a snapshot.
 const JOBS_MAX: usize = 4;
 
-/// openraft's way to the apply thread.
+/// openraft's handle to the apply thread.
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     jobs: mpsc::Sender<Job>,
@@ -42,12 +43,13 @@ pub(crate) struct ApplyHandle {
     log: Log,
     pictures: Pictures,
     formats: Formats,
-    /// Held as long as one openraft may use this handle.
+    /// Held for as long as an openraft instance can use this handle.
     _hand: Option<TaskTrackerToken>,
 }
 
 impl Applier {
-    /// The handle for openraft, and the loop that does the work until every handle is gone.
+    /// Returns the handle for openraft and the apply loop, which runs until all handles are
+    /// dropped.
     pub(crate) fn split(
         self,
         log: Log,
@@ -61,7 +63,8 @@ impl Applier {
 }
 
 impl ApplyHandle {
-    /// A handle for one openraft, counted in `hands` as long as that may change the state.
+    /// Returns a handle for one openraft instance. `tracker` counts it for as long as that instance
+    /// can modify the state.
     pub(crate) fn in_hand(&self, hands: &TaskTracker) -> ApplyHandle {
         ApplyHandle { _hand: Some(hands.token()), ..self.clone() }
     }
@@ -77,12 +80,12 @@ fn stopped() -> io::Error {
     io::Error::other("the apply thread has stopped")
 }
 
-/// A snapshot on its way out, or one that has come in.
+/// An outgoing or incoming snapshot.
 pub(crate) enum SnapshotData {
-    /// A picture of this member's store, to be read while it is sent. A witness's is of use only to
-    /// itself.
+    /// A snapshot of the local store, read while it is sent. A witness's snapshot is unusable for
+    /// other members.
     Outgoing(Picture),
-    /// Another member's store, received and not yet in force.
+    /// A received snapshot that is not installed yet.
     Incoming(storage::Import),
 }
 
@@ -142,8 +145,8 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
             membership: decode_stored_membership(encode_stored_membership(&meta.last_membership))
                 .map_err(io::Error::other)?,
         };
-        // openraft has just cut off the entries that conflict with the snapshot. If the state came
-        // first and the power went, they would stand behind it as if they followed from it.
+        // openraft has just truncated the entries that conflict with the snapshot. Sync the
+        // truncation first, or after a power loss they would appear to follow the snapshot.
         self.log.flushed().await?;
         self.ask(|done| Job::Install(import, position, done)).await?
     }
@@ -161,8 +164,8 @@ impl RaftStateMachine<TypeConfig> for ApplyHandle {
     }
 }
 
-/// Builds what openraft calls a snapshot: makes the state durable, so that the log may be purged.
-/// Data is copied only when a member needs it.
+/// Builds an openraft snapshot by flushing the state to disk, so that the log can be purged. Data
+/// is copied only when a member needs it.
 pub(crate) struct Flusher {
     storage: Storage,
     pictures: Pictures,

@@ -1,4 +1,4 @@
-//! What applying tells others, and what it refuses.
+//! Tests of the apply pipeline's validation and notifications.
 
 use super::*;
 use crate::storage::Place;
@@ -59,22 +59,22 @@ fn a_command_of_a_newer_release_is_not_passed_over() {
     let check = |command: Command, words: &str| {
         let decoded = decode_command(command.encode_to_vec().into(), &Formats::default());
         let error = decoded.map_err(|error| error.to_string()).unwrap_err();
-        assert_eq!(error, format!("a logged command: {words}"));
+        assert_eq!(error, format!("cannot decode command: {words}"));
     };
     let newest = base::types::Format::NEWEST;
     check(
         Command { operation: Some(put()), format: 9, ..Command::default() },
-        &format!("format 9 is of a newer release, and this one knows formats up to {newest}"),
+        &format!("format 9 is from a newer release; this release supports up to {newest}"),
     );
-    // An operation that was added after this program was built.
+    // An operation added by a newer release decodes as `None`.
     check(
         Command { proposal: 1, ..Command::default() },
-        "this release does not know it; start the newer one again",
+        "unknown to this release; start the newer one again",
     );
 }
 
-/// A client may wait for revisions that only lost members had: it must not wait on as if nothing
-/// had happened.
+/// A client may be waiting for revisions that only the lost members had, so its watch must be
+/// canceled.
 #[tokio::test]
 async fn watchers_that_see_a_recovery_by_force_are_told_that_their_history_is_gone() {
     for start_revision in [0, 50] {
@@ -85,7 +85,7 @@ async fn watchers_that_see_a_recovery_by_force_are_told_that_their_history_is_go
         let request_union = Some(RequestUnion::CreateRequest(create));
         session.request(WatchRequest { request_union });
         assert!(session.next_response().await.unwrap().created);
-        // All in one batch, as for a member that catches up.
+        // A single batch, as on a member that is catching up.
         let entry = |(index, operation)| state_machine::Entry {
             id: LogId { term: 1, node: 1, index },
             payload: Payload::Command(Command { operation: Some(operation), ..Command::default() }),

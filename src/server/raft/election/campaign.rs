@@ -1,6 +1,7 @@
-//! Which members stand for election, and which one the leader could hand over to.
+//! Controls which members campaign, and retries stuck leadership transfers.
 //!
-//! A member votes in any case: this is about which one leads, and safety does not depend on it.
+//! Every voter always votes. This module only influences which member leads; safety does not depend
+//! on it.
 
 use std::{
     collections::BTreeMap,
@@ -16,17 +17,17 @@ use tracing::{info, warn};
 use crate::raft::{CAUGHT_UP_WITHIN, Raft, matched, witness::Witnesses};
 use base::types::{LogId, MemberId};
 
-/// Election timeouts for which a member tries to be elected when it is told to. Voters refuse for
-/// one of them after they have lost their leader; a voter with more of the log always refuses.
+/// Duration of an explicit campaign, in election timeouts. Voters reject it for 1 timeout after
+/// losing their leader, and a voter with a longer log always rejects it.
 const CAMPAIGN_TIMEOUTS: u32 = 2;
 
-/// Heartbeats after which a member that has won its election is known to lead; each lasts at least
-/// as long as the longest round trip.
+/// Heartbeat intervals after which the winner of an election is known. Each interval is at least
+/// the largest round-trip time.
 const ELECTION_HEARTBEATS: u32 = 2;
 
-const UNPOISONED: &str = "no code panics while it holds this lock";
+const UNPOISONED: &str = "candidacy lock poisoned";
 
-/// What this member may do by itself, and what it has ordered.
+/// This member's campaign and leadership transfer state.
 pub(crate) struct Candidacy {
     campaigns: Arc<AtomicBool>,
     ordered: Mutex<Option<Order>>,
@@ -34,17 +35,17 @@ pub(crate) struct Candidacy {
     pub(crate) witnesses: Witnesses,
 }
 
-/// The last order to take over.
+/// The last leadership transfer that this member started.
 #[derive(Clone, Copy)]
 struct Order {
-    /// The term in which this member led.
+    /// The term in which this member was the leader.
     term: u64,
     to: MemberId,
     at: Instant,
 }
 
-/// When this member first refused a vote since it last helped, and where the log of the last
-/// candidate that it refused ends.
+/// The last log id of the most recently rejected candidate, and the time of the first rejection
+/// that [`Raft::campaign_if_needed`] has not handled yet.
 #[derive(Clone, Copy)]
 struct Refusal {
     last: Option<LogId>,
@@ -62,24 +63,24 @@ impl Candidacy {
     }
 }
 
-/// Another member, as the leader sees it.
+/// The leader's view of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Follower {
     pub(crate) connected: bool,
-    /// Entries of the leader's log that it is not known to have.
+    /// Number of entries by which its match index trails the leader's log.
     pub(crate) lag: u64,
 }
 
 impl Follower {
-    /// Whether it could take over now.
+    /// Returns whether the follower could take over leadership now.
     pub(crate) fn is_fit(self) -> bool {
         self.connected && self.lag <= CAUGHT_UP_WITHIN
     }
 }
 
 impl Raft {
-    /// Says whether this member stands for election when there is no leader. It takes over in any
-    /// case when the leader tells it to.
+    /// Sets whether this member campaigns when there is no leader. It accepts a leadership transfer
+    /// either way.
     pub(crate) fn let_campaign(&self, may: bool) {
         self.0.candidacy.campaigns.store(may, Ordering::Relaxed);
         self.0.runs.now().open.runtime_config().elect(may);
@@ -89,16 +90,16 @@ impl Raft {
         self.0.candidacy.campaigns.load(Ordering::Relaxed)
     }
 
-    /// Stands for election, whether or not it may by itself; returns whether it leads then. It
-    /// begins with pre-votes, so a working leader is left alone. A witness may have to lead first.
+    /// Campaigns even if automatic campaigning is disabled, and returns whether this member became
+    /// the leader. Pre-vote protects a healthy leader. A witness may have to lead briefly first.
     pub(crate) async fn campaign(&self) -> bool {
         let deadline = Instant::now() + self.timing().election * CAMPAIGN_TIMEOUTS;
         let mut leadership = self.leadership();
         let stays = |leader: MemberId| !self.is_witness(leader);
         while Instant::now() < deadline && !self.is_stopped() {
-            // An error is Raft's end, which is announced elsewhere.
+            // Fails only if Raft has stopped, which is reported elsewhere.
             let _ = self.open().await.trigger().elect(true).await;
-            // Voters that have only just lost their leader refuse at first.
+            // Retry, because voters reject requests just after losing their leader.
             let turn =
                 self.timing().heartbeat.min(deadline.saturating_duration_since(Instant::now()));
             let decided =
@@ -110,7 +111,7 @@ impl Raft {
         false
     }
 
-    /// The other members; `None` when this member does not lead.
+    /// Returns the state of all other members, or `None` if this member is not the leader.
     pub(crate) fn followers(&self) -> Option<BTreeMap<MemberId, Follower>> {
         let (last, matched) = self.look(|metrics| (metrics.last_log_index, matched(metrics)));
         let last = last.unwrap_or(0);
@@ -122,16 +123,16 @@ impl Raft {
         Some(others.map(follower).collect())
     }
 
-    /// Notes that this voter is told to take over.
+    /// Records the start of a leadership transfer to `to`.
     pub(crate) fn note_order(&self, to: MemberId) {
         let term = self.look(|metrics| metrics.current_term);
         *self.0.candidacy.ordered.lock().expect(UNPOISONED) =
             Some(Order { term, to, at: Instant::now() });
     }
 
-    /// Tells another voter to take over if the one that was told to has not, or is gone. openraft
-    /// never takes the order back: until another member takes over, this one does not act as the
-    /// leader and can't stand for election either, and the others may not be allowed to.
+    /// Redirects a leadership transfer whose target has timed out or disconnected. openraft never
+    /// aborts a transfer: until another member takes over, this member neither serves as leader nor
+    /// campaigns, and the others may have campaigning disabled.
     pub(crate) async fn order_again(&self) {
         let order = {
             let ordered = self.0.candidacy.ordered.lock();
@@ -155,29 +156,28 @@ impl Raft {
             (*id == order.to, self.is_witness(*id), follower.lag, *id)
         });
         let Some((next, _)) = next else { return };
-        warn!(from = %order.to, to = %next, "a member has not taken leadership over: telling another");
+        warn!(from = %order.to, to = %next, "leadership transfer stalled; retrying");
         self.note_order(next);
-        // An error is Raft's end, which is announced elsewhere.
+        // Fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.open().await.trigger().transfer_leader(next.0).await;
     }
 
-    /// Notes that this member has refused its vote to a candidate whose log ends there.
+    /// Records a rejected vote request from a candidate whose log ends at `last`.
     pub(crate) fn note_refusal(&self, last: Option<LogId>) {
         let mut refused = self.0.candidacy.refused.lock().expect(UNPOISONED);
         let at = refused.map_or_else(Instant::now, |refusal| refusal.at);
         *refused = Some(Refusal { last, at });
     }
 
-    /// For a member that does not stand for election by itself, as a witness or because of its
-    /// region: stands all the same after it has refused its vote to a candidate that lacks entries,
-    /// if there is no leader and it can bring the candidate up to date. Otherwise no member might
-    /// ever lead. It begins with pre-votes, so a working leader is left alone, and hands over
-    /// afterwards.
+    /// Breaks an election deadlock on a member that normally does not campaign (a witness, or
+    /// because of its region). If it has rejected a candidate with a stale log, there is no leader,
+    /// and it can supply the missing entries, it campaigns; otherwise no member might ever win.
+    /// Pre-vote protects a healthy leader, and leadership is transferred away afterwards.
     pub(crate) async fn help(&self) {
         let refused = {
             let patience = self.timing().heartbeat * ELECTION_HEARTBEATS;
             let mut refused = self.0.candidacy.refused.lock().expect(UNPOISONED);
-            // The candidate may have had enough other votes: then it leads by now.
+            // Wait first, in case the candidate wins without this vote.
             refused.take_if(|refusal| refusal.at.elapsed() >= patience)
         };
         let Some(Refusal { last, .. }) = refused else { return };
@@ -185,16 +185,16 @@ impl Raft {
             return;
         }
         let index = |id: Option<LogId>| id.map(|id| id.index);
-        // Without the entries the candidate needs a snapshot, and a witness has none to send.
+        // If the entries are purged, the candidate needs a snapshot, which a witness cannot send.
         let can_help = !self.is_witness(self.id()) || self.purged() <= index(last);
         if self.last_entry() <= last || !can_help {
             return;
         }
         info!(
             entries_from = index(last).map_or(0, |index| index.saturating_add(1)),
-            "a voter lacks entries that this member has: standing for election to send them"
+            "campaigning to replicate entries that a voter lacks"
         );
-        // An error is Raft's end, which is announced elsewhere.
+        // Fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.open().await.trigger().elect(true).await;
     }
 }

@@ -1,4 +1,4 @@
-//! openraft's own suite for log stores and state machines, on ours.
+//! Tests of the log store and state machine, including openraft's storage test suite.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ fn build(files: FaultyFiles, storage: Storage) -> ((), LogStore, ApplyHandle) {
         traced: Default::default(),
         formats: Default::default(),
     };
-    // The suite purges what it never applied.
+    // The suite purges entries that it never applied.
     let durable = Arc::new(|| Some(LogId { term: u64::MAX, node: u64::MAX, index: u64::MAX }));
     let (handle, applying) = applier.split(log.clone(), Pictures::new(1));
     tokio::spawn(applying);
@@ -84,8 +84,8 @@ async fn the_log_is_not_purged_past_what_the_state_would_survive_with() {
     assert_eq!(purged(&store), Some(5));
 }
 
-/// A snapshot replaces entries that conflict with it. If power is lost right after it is in force,
-/// they must not come back: they would stand behind it as if they followed from it.
+/// Entries that conflict with a snapshot must not reappear after a power loss that follows the
+/// install, or they would seem to continue from the snapshot.
 #[tokio::test]
 async fn what_conflicts_with_a_snapshot_is_gone_for_good_before_that_is_in_force() {
     let id = |term, index| LogId { term, node: 1, index };

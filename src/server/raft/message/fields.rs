@@ -1,4 +1,4 @@
-//! Reading the fields of a message.
+//! Decoding of peer messages.
 
 use bytes::{Buf, Bytes};
 
@@ -12,7 +12,7 @@ use base::{
     types::{LogId, MemberId, TraceContext, Vote},
 };
 
-/// What is left of a payload, read field by field.
+/// A reader over the remaining bytes of a payload.
 pub(super) struct Fields(pub(super) Bytes);
 
 impl Fields {
@@ -93,7 +93,7 @@ impl Fields {
         })
     }
 
-    /// At least one, or the message would have another kind.
+    /// Reads at least one trace; an append without traces has a different kind.
     fn traces(&mut self) -> Result<Vec<(u32, TraceContext)>, Error> {
         let count = self.u32()?;
         if count == 0 {

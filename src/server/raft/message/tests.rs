@@ -1,4 +1,4 @@
-//! Every message survives the wire, and nothing else is taken for one.
+//! Round-trip and invalid-input tests for peer messages.
 
 use proptest::{collection::vec, option, prelude::*};
 
@@ -150,7 +150,7 @@ fn an_entry_shares_the_received_frame() {
     let Ok(Message::Request(Request::Append(append))) =
         Message::decode(message.kind(), payload.clone())
     else {
-        panic!("an append decodes to an append");
+        panic!("expected an append request");
     };
     assert!(received.contains(&append.entries[0].payload.as_ptr()));
 }

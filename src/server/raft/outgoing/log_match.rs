@@ -1,13 +1,14 @@
-//! How far the logs of others agree with that of a new leader, as their votes tell.
+//! Derives each follower's match point from its vote response, so that a new leader need not probe
+//! for it.
 //!
-//! openraft's leader looks for the last entry that a follower has in common with it by halving the
-//! distance with each request. Over a WAN that takes seconds, in which nothing is committed. But a
-//! member that answers a vote request says where its log ends, and once it holds a leader's vote it
-//! takes entries from no other. So the search is answered here, as the follower would answer it,
-//! and the first entries that leave are those that the follower lacks.
+//! An openraft leader finds the last entry it shares with a follower by binary search, one request
+//! per step. Over a WAN that takes seconds, during which nothing commits. However, a vote response
+//! contains the voter's last log id, and a member that holds a leader's vote accepts entries from
+//! no other leader. The probes are therefore answered locally, as the follower would answer them,
+//! and the first entries sent are the ones that the follower lacks.
 //!
-//! These answers claim no more than that entries of earlier leaders are there, and those commit
-//! nothing. The follower itself compares the first request that reaches it with its log.
+//! This is safe because the local replies only acknowledge entries of earlier leaders, which cannot
+//! advance the commit index. The follower still checks the first real request against its log.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +18,10 @@ use std::{
 use crate::raft::message::{AppendReply, VoteReply, VoteRequest};
 use base::types::{LogId, MemberId, Vote};
 
-/// The last entry that two logs have in common; `None` when one of them is empty.
+/// The last entry common to two logs; `None` if either is empty.
 type Common = Option<LogId>;
 
-/// What was told when this member last stood for election. Clones share it.
+/// The match points learned in this member's latest election. Clones share the state.
 #[derive(Clone, Default)]
 pub(super) struct Ballot(Arc<Mutex<Option<Told>>>);
 
@@ -30,7 +31,7 @@ struct Told {
 }
 
 impl Ballot {
-    /// This member asks for votes. What was told at earlier elections no longer counts.
+    /// Records a vote request. A new election discards the previous match points.
     pub(super) fn open(&self, request: &VoteRequest) {
         let mut told = self.lock();
         if told.as_ref().is_none_or(|told| told.asked.vote != request.vote) {
@@ -38,7 +39,8 @@ impl Ballot {
         }
     }
 
-    /// Notes where a log ends, if its member holds the vote for this one, granted now or before.
+    /// Records the match point of a peer that holds this member's vote, whether granted now or
+    /// earlier.
     pub(super) fn answered(&self, by: MemberId, reply: &VoteReply) {
         let mut told = self.lock();
         let Some(told) = told.as_mut().filter(|told| is_same(told.asked.vote, reply.vote)) else {
@@ -49,14 +51,13 @@ impl Ballot {
         }
     }
 
-    /// How far the log of that member agrees with that of the leader that this vote made, if that
-    /// is known.
+    /// Returns the match point of `peer` for the leadership of `leader`, if known.
     pub(super) fn common(&self, leader: Vote, with: MemberId) -> Option<Common> {
         let told = self.lock();
         told.as_ref().filter(|told| is_same(told.asked.vote, leader))?.common.get(&with).copied()
     }
 
-    /// A request that has a member say where its log ends, and changes nothing there.
+    /// Returns a pre-vote request, which obtains a peer's last log id without side effects.
     pub(super) fn question(&self, leader: Vote) -> Option<VoteRequest> {
         let told = self.lock();
         let asked = &told.as_ref().filter(|told| is_same(told.asked.vote, leader))?.asked;
@@ -64,18 +65,18 @@ impl Ballot {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Told>> {
-        self.0.lock().expect("no code panics while it holds this lock")
+        self.0.lock().expect("ballot lock poisoned")
     }
 }
 
-/// Whether both are for the same leader, before its election or after.
+/// Returns whether two votes are for the same leader, ignoring the `committed` flag.
 pub(super) fn is_same(one: Vote, other: Vote) -> bool {
     (one.term, one.node) == (other.term, other.node)
 }
 
-/// Two logs that end with entries of the same leader agree as far as both go: it wrote its entries
-/// one after the other, and a log that has one of them has all before it. Otherwise nothing is
-/// known.
+/// Returns the match point of two logs if their last entries are from the same leader, or one is
+/// empty. By the log matching property, the shorter log is then a prefix of the longer. Otherwise
+/// the match point is unknown.
 fn last_in_common(one: Option<LogId>, other: Option<LogId>) -> Option<Common> {
     match (one, other) {
         (Some(one), Some(other)) => {
@@ -86,19 +87,19 @@ fn last_in_common(one: Option<LogId>, other: Option<LogId>) -> Option<Common> {
     }
 }
 
-/// openraft's search in one follower's log.
+/// The state of openraft's search for one follower's match point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Search {
     #[default]
     NotBegun,
     Answered(Common),
-    /// From here on the follower answers.
+    /// Requests go to the follower from now on.
     Over,
 }
 
 impl Search {
-    /// The answer to a request with the entries after `prev` up to `last`; `None` when it is the
-    /// follower's to give.
+    /// Returns the local reply to a request for entries `(prev, last]`, or `None` if the request
+    /// must go to the follower.
     pub(super) fn answer(
         &mut self,
         prev: Option<LogId>,
@@ -112,15 +113,15 @@ impl Search {
             return Some(AppendReply::Accepted(common));
         }
         *self = Search::Over;
-        // A request further on may follow a snapshot, whose entries must not be denied. Or the
-        // follower lacks more than a few entries, and answers the rest of the search itself.
+        // A request beyond the match point goes to the follower. Either it follows a snapshot,
+        // whose entries must not be rejected, or the follower lags by more than a few entries.
         let last = last.filter(|_| end(prev) == end(common))?;
-        // Now openraft knows that no more matches, and sends all that follows.
+        // The conflict ends openraft's search, and it then sends all following entries.
         Some(AppendReply::Conflict(LogId { index: end(common), ..last }))
     }
 }
 
-/// The index after an entry.
+/// Returns the index after `id`.
 fn end(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
@@ -147,8 +148,8 @@ mod tests {
         check(id(3, 90), None, Some(None));
     }
 
-    /// What openraft does at the beginning of a leadership, whose log ends before `len`: how many
-    /// entries have been found to match, and how often it asked.
+    /// Simulates the search of a new openraft leader with `len` entries. Returns the number of
+    /// matched entries and the number of probes.
     fn search(mut search: Search, len: u64) -> (u64, u32) {
         let (mut matching, mut searched_end, mut asked) = (0, len, 0);
         loop {
@@ -158,14 +159,14 @@ mod tests {
             match search.answer(before(start), id(3, last)) {
                 None => return (matching, asked),
                 Some(AppendReply::Accepted(found)) => {
-                    assert!(end(found) >= start && end(found) <= last + 1, "of those asked for");
+                    assert!(end(found) >= start && end(found) <= last + 1, "out of range");
                     matching = matching.max(end(found));
                 }
                 Some(AppendReply::Conflict(at)) => {
-                    assert!(at.index >= matching, "what matched once matches");
+                    assert!(at.index >= matching, "conflict below match point");
                     searched_end = searched_end.min(at.index);
                 }
-                Some(AppendReply::HigherVote(_)) => panic!("nobody voted"),
+                Some(AppendReply::HigherVote(_)) => panic!("unexpected higher vote"),
             }
             searched_end = searched_end.max(matching);
             asked += 1;
@@ -177,7 +178,7 @@ mod tests {
         #[track_caller]
         fn check(common: Common, len: u64) {
             let (matching, asked) = search(Search::Answered(common), len);
-            // The rest of a longer search is the follower's to answer.
+            // The follower answers the rest of a longer search.
             assert!(matching <= end(common), "{common:?} of {len}: {matching}");
             if len - end(common) < 8 {
                 assert_eq!(matching, end(common), "{common:?} of {len}");

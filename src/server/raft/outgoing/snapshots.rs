@@ -1,4 +1,4 @@
-//! Sending a snapshot to a member that lacks more than the log has.
+//! Sends a snapshot to a member that needs entries already purged from the log.
 
 use std::{future::Future, io, pin::pin, sync::Arc};
 
@@ -29,8 +29,7 @@ use crate::{
 };
 use base::{telemetry::METERS, types::LogId};
 
-/// Chunks of a snapshot, about 1 MiB each, that are read before the one in front of them has been
-/// sent.
+/// Number of chunks, about 1 MiB each, that are read ahead of sending.
 const CHUNKS_AHEAD: usize = 2;
 
 impl NetSnapshot<TypeConfig> for Way {
@@ -45,8 +44,8 @@ impl NetSnapshot<TypeConfig> for Way {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let (picture, scope) = parcel(snapshot.snapshot, self.to).map_err(unreachable)?;
         if self.shared.peers.connected(self.to).is_none() {
-            // openraft tries again every few milliseconds, for as long as that member is away.
-            return Err(unreachable("it is not connected").into());
+            // openraft retries every few milliseconds while the member is down.
+            return Err(unreachable("peer is not connected").into());
         }
         let start = message::SnapshotStart {
             vote: vote_from_open(&vote),
@@ -75,10 +74,10 @@ impl NetSnapshot<TypeConfig> for Way {
     }
 }
 
-/// After an interruption the receiver has kept what came, and the next attempt goes on with the
-/// same picture. A receiver that notices it first closes the connection (`peers/serve.rs`), so when
-/// it says that it failed, it was for another reason, such as a full disk or a damaged chunk. Then
-/// the next attempt gets a fresh picture: this one might never be taken.
+/// Retains the snapshot after a connection failure, so that the next attempt can resume it. A
+/// receiver that detects an interruption first closes the connection (`peers/serve.rs`), so an
+/// error reply has another cause, such as a full disk or a corrupt chunk. That snapshot might never
+/// be accepted, so the next attempt takes a new one.
 fn keep_or_forget(pictures: &Pictures, picture: Picture, last: Option<LogId>, error: &PeerError) {
     match last {
         Some(last) if is_interruption(error) => pictures.keep(picture, last),
@@ -86,13 +85,12 @@ fn keep_or_forget(pictures: &Pictures, picture: Picture, last: Option<LogId>, er
     }
 }
 
-/// Whether only the connection was at fault.
+/// Returns whether `error` is only a connection failure.
 fn is_interruption(error: &PeerError) -> bool {
     matches!(error, PeerError::Disconnected | PeerError::TimedOut | PeerError::Unreachable { .. })
 }
 
-/// The store's rows after those that the receiver has, read on a thread that may block, a few
-/// chunks ahead of what has been sent.
+/// Streams the rows that the receiver lacks. Reads on a blocking thread, a few chunks ahead.
 fn read_chunks(
     picture: Arc<storage::Snapshot>,
     scope: Scope,
@@ -104,7 +102,7 @@ fn read_chunks(
         for chunk in picture.export_of(scope).after((checksum, &last_key)) {
             let chunk = chunk.map_err(io::Error::other);
             if sender.send(chunk).await.is_err() {
-                // Sending has ended.
+                // The transfer has ended.
                 return;
             }
         }

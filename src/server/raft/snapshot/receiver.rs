@@ -1,5 +1,5 @@
-//! Incoming snapshots. What has arrived of one outlives its connection for a while, and is
-//! completed when its sender comes back: see `pictures.rs`.
+//! Receiving of snapshots. A partial snapshot is retained for a while after its connection fails,
+//! so that the sender can resume the transfer; see `pictures.rs`.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
 };
 use base::types::MemberId;
 
-/// Takes in one snapshot at a time. Clones share what is kept.
+/// Receives one snapshot at a time. Clones share the partial state.
 #[derive(Clone)]
 pub(crate) struct Arrivals {
     storage: Storage,
@@ -26,15 +26,15 @@ pub(crate) struct Arrivals {
     part: Arc<Mutex<Option<Part>>>,
 }
 
-/// What has arrived of a snapshot.
+/// A partially received snapshot.
 struct Part {
     origin: Origin,
     import: Import,
-    /// How often it was interrupted.
+    /// Number of interruptions so far.
     interruptions: u64,
 }
 
-/// The sender, and its name for the snapshot; 0 if the sender could not resume it.
+/// The sender and its snapshot id. Id 0 means that the sender cannot resume.
 type Origin = (MemberId, u64);
 
 impl Arrivals {
@@ -42,30 +42,30 @@ impl Arrivals {
         Arrivals { storage, heard, part: Arc::default() }
     }
 
-    /// Returns once all of it is here, next to the present state.
+    /// Receives a complete snapshot alongside the current state, without installing it.
     ///
     /// # Errors
-    /// Says why it is not. The next attempt may go on from there.
+    /// Fails if the transfer does not complete. The next attempt may be able to resume it.
     pub(crate) async fn take_in(
         &self,
         from: MemberId,
         arriving: Arriving,
     ) -> Result<Import, String> {
         let (this, origin) = (self.clone(), (from, arriving.name));
-        // A task of its own: this future may be dropped with its connection, while a chunk is being
-        // written.
+        // Use a separate task: this future may be dropped with its connection in the middle of a
+        // chunk write.
         let receiving = tokio::spawn(async move { this.receive(origin, arriving).await });
-        receiving.await.map_err(|_| "this member stops".to_owned())?
+        receiving.await.map_err(|_| "member is stopping".to_owned())?
     }
 
     async fn receive(self, origin: Origin, arriving: Arriving) -> Result<Import, String> {
         let Arriving { held, mut chunks, .. } = arriving;
-        // If it is locked, the connection before this one is just ending.
+        // The lock is contended only while the previous connection is closing.
         let mut kept = self.part.lock().await;
         let known = kept.take().filter(|part| part.origin == origin && origin.1 != 0);
         let (mut import, interruptions) = match known {
             Some(part) => {
-                info!(from = %origin.0, "going on with an interrupted snapshot");
+                info!(from = %origin.0, "resuming interrupted snapshot transfer");
                 (part.import, part.interruptions)
             }
             None => {
@@ -75,13 +75,13 @@ impl Arrivals {
             }
         };
         let (checksum, last_key) = import.progress();
-        // A sender of an older release does not ask.
+        // Older releases do not request the progress.
         let _ = held.send(SnapshotHeld { checksum, last_key });
         let interrupted = loop {
             let chunk = match next(&mut chunks).await {
                 Ok(Some(chunk)) => chunk,
                 Ok(None) if import.is_complete() => return Ok(import),
-                Ok(None) => break "its end is missing".to_owned(),
+                Ok(None) => break "snapshot stream is incomplete".to_owned(),
                 Err(error) => break error,
             };
             let taken = off_thread(move || import.chunk(chunk).map(|()| import));
@@ -132,7 +132,7 @@ mod tests {
 
     const FROM: MemberId = MemberId(2);
 
-    /// Some five chunks.
+    /// Returns a snapshot of about 5 chunks.
     fn picture() -> Picture {
         let storage = Storage::open(Place::Memory).unwrap();
         let snapshot = storage.snapshot();
@@ -144,8 +144,8 @@ mod tests {
         Pictures::new(1).make(storage.snapshot())
     }
 
-    /// Sends what the other side lacks, but no more than `most` chunks; how many those were, and
-    /// whether all has arrived.
+    /// Sends up to `limit` of the chunks that the receiver lacks. Returns the number sent and
+    /// whether the transfer completed.
     async fn send(arrivals: &Arrivals, picture: &Picture, name: u64, most: usize) -> (usize, bool) {
         let (sender, chunks) = mpsc::channel(1);
         let (held, told) = oneshot::channel();
@@ -159,7 +159,7 @@ mod tests {
             let mut sent = 0;
             for chunk in rest {
                 if sent == most {
-                    let lost = SnapshotError::Interrupted("the network is gone".to_owned());
+                    let lost = SnapshotError::Interrupted("connection lost".to_owned());
                     sender.send(Err(lost)).await.unwrap();
                     break;
                 }
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(send(&arrivals, &picture, 7, 2).await, (2, false));
         assert_eq!(send(&arrivals, &picture, 7, 1).await, (1, false));
         assert_eq!(send(&arrivals, &picture, 7, all).await, (all - 3, true));
-        // It was handed over, and the next one starts from the beginning.
+        // After a completed transfer, the next one starts from the beginning.
         assert_eq!(send(&arrivals, &picture, 7, all).await, (all, true));
     }
 
@@ -192,12 +192,12 @@ mod tests {
         let (arrivals, picture) = (arrivals(), picture());
         let all = picture.store.export().count();
         send(&arrivals, &picture, 7, 2).await;
-        assert_eq!(send(&arrivals, &picture, 8, all).await, (all, true), "another one");
+        assert_eq!(send(&arrivals, &picture, 8, all).await, (all, true), "different id");
         send(&arrivals, &picture, 0, 2).await;
-        assert_eq!(send(&arrivals, &picture, 0, all).await, (all, true), "one without a name");
+        assert_eq!(send(&arrivals, &picture, 0, all).await, (all, true), "id 0");
         send(&arrivals, &picture, 7, 2).await;
         sleep(KEPT_FOR * 2).await;
-        assert!(arrivals.part.lock().await.is_none(), "it takes no space for ever");
+        assert!(arrivals.part.lock().await.is_none(), "partial snapshot must expire");
         assert_eq!(send(&arrivals, &picture, 7, all).await, (all, true));
     }
 }

@@ -1,4 +1,4 @@
-//! The peer port: which connections are let in, and which get no further than the handshake.
+//! The peer listener: accepts connections and runs the server side of the handshake.
 
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -25,21 +25,21 @@ use base::{
     types::Format,
 };
 
-/// Connections that have not introduced themselves yet. When one more comes, the oldest is closed,
-/// so that silent connections can't keep members out.
+/// Maximum connections that have not completed the handshake. Beyond this the oldest is closed, so
+/// that idle connections cannot lock members out.
 pub(super) const HALF_OPEN_MAX: usize = 64;
 
-/// Pause after a failed accept: it fails again at once while the process is out of file
+/// Delay after a failed accept, which would otherwise spin while the process is out of file
 /// descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A member whose hello was accepted.
+/// A connection that has passed the handshake.
 pub(super) struct Admitted {
     pub(super) hello: Hello,
     pub(super) wire: Wire,
 }
 
-/// Accepts connections until the members' connections are shut down.
+/// Accepts connections until the transport shuts down.
 pub(super) async fn run(
     shared: Arc<Shared>,
     mut listener: Box<dyn Listener>,
@@ -66,12 +66,12 @@ pub(super) async fn run(
                     accepted_count += 1;
                 }
                 Err(error) => {
-                    warn!("accepting a connection from a peer failed: {error}");
+                    warn!("failed to accept peer connection: {error}");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
             Some(greeted) = greetings.join_next() => {
-                // A greeting that was aborted has left `half_open` already.
+                // An aborted handshake was already removed from `half_open`.
                 let Ok((number, admitted)) = greeted else { continue };
                 half_open.remove(&number);
                 if let Some(admitted) = admitted {
@@ -83,7 +83,8 @@ pub(super) async fn run(
     }
 }
 
-/// Finds out what has connected, and lets members in. Others get a page, a refusal, or nothing.
+/// Runs TLS and the handshake, and returns the connection of an admitted member. Other clients get
+/// an HTTP response, a rejection or no response.
 async fn greet(
     shared: &Shared,
     stream: Stream,
@@ -107,7 +108,7 @@ async fn greet(
     let problem = match greeted.await {
         Ok(Ok(admitted)) => return admitted,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "it did not say who it is in time".to_owned(),
+        Err(_) => "handshake timed out".to_owned(),
     };
     if let Some(unsaid) = shared.strangers.allow(from, &problem) {
         let remote_addr = shown(from);
@@ -116,10 +117,10 @@ async fn greet(
     None
 }
 
-/// In etcd's words.
+/// Logs a failed TLS handshake with etcd's message.
 fn tell_rejected(shared: &Shared, from: Option<SocketAddr>, error: &io::Error) {
     let (remote_addr, words) = (shown(from), tls::words(error));
-    // A port scan, or a probe of a load balancer.
+    // A port scan or a load balancer health check.
     if error.kind() == io::ErrorKind::UnexpectedEof {
         debug!(remote_addr, error = words, "rejected connection on peer endpoint");
     } else if let Some(unsaid) = shared.strangers.allow(from, &words) {
@@ -127,7 +128,7 @@ fn tell_rejected(shared: &Shared, from: Option<SocketAddr>, error: &io::Error) {
     }
 }
 
-/// Nothing for a connection that has no address, like one to a Unix socket.
+/// Formats a remote address; empty if there is none, as on a Unix socket.
 fn shown(from: Option<SocketAddr>) -> String {
     from.map(|from| from.to_string()).unwrap_or_default()
 }
@@ -163,7 +164,7 @@ async fn hear(
     let mut is_knock = false;
     let verdict = loop {
         if stream.read_buf(&mut received).await? == 0 {
-            return Ok(None); // a port scan, or a probe of a load balancer
+            return Ok(None); // a port scan or a load balancer health check
         }
         match handshake::opening(&mut received) {
             Opening::More => (),
@@ -176,7 +177,7 @@ async fn hear(
                 http::serve(stream, received, shared.options.identity.cluster, handler).await?;
                 return Ok(None);
             }
-            Opening::Garbage => return Err(io::Error::other("it is not a member's")),
+            Opening::Garbage => return Err(io::Error::other("unknown protocol")),
         }
     };
     if let Ok(hello) = &verdict {
@@ -218,7 +219,7 @@ fn judge(shared: &Shared, hello: &Hello) -> Result<(), Refusal> {
     }
 }
 
-/// Serves an admitted connection, in place of an older one of the same member on the same lane.
+/// Serves an admitted connection, replacing the member's previous one on the same lane.
 async fn connect(shared: Arc<Shared>, admitted: Admitted, handler: Arc<dyn Handler>) {
     let Admitted { hello, wire } = admitted;
     let meter = shared.meter(hello.member);

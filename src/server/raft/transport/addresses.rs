@@ -1,4 +1,4 @@
-//! Where a member may be reached: where the membership list has it, and where else it may be.
+//! The addresses of a peer: those advertised in the member list, and fallbacks.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use base::network::PeerUrl;
 
-/// Shared by the lanes to one member, in an [`Arc`].
+/// Shared through an [`Arc`] by all lanes to one peer.
 #[derive(Default)]
 pub(super) struct Addresses {
     listed: ArcSwap<Vec<PeerUrl>>,
-    /// Tried only while it can't be reached where it is listed.
+    /// Tried only while the advertised addresses are unreachable.
     others: ArcSwap<Vec<PeerUrl>>,
-    /// Where other members have reached it. Tried like `others`.
+    /// Addresses at which other members have reached the peer. Tried like `fallback`.
     reported: ArcSwap<Vec<PeerUrl>>,
-    /// Where it was reached last, if that is one of the others.
+    /// The last address that worked, unless it was advertised.
     found: ArcSwapOption<PeerUrl>,
 }
 
@@ -23,29 +23,29 @@ impl Addresses {
         Addresses { listed: ArcSwap::from_pointee(listed), ..Addresses::default() }
     }
 
-    /// Whether that changes anything.
+    /// Returns whether the addresses changed.
     pub(super) fn list(&self, listed: Vec<PeerUrl>) -> bool {
         replace(&self.listed, listed)
     }
 
-    /// Whether that changes anything.
+    /// Returns whether the addresses changed.
     pub(super) fn add(&self, others: Vec<PeerUrl>) -> bool {
         replace(&self.others, others)
     }
 
-    /// Whether that changes anything.
+    /// Returns whether the addresses changed.
     pub(super) fn report(&self, reported: Vec<PeerUrl>) -> bool {
         replace(&self.reported, reported)
     }
 
-    /// Where it was reached last, and where it is listed.
+    /// Returns the discovered address, if any, followed by the advertised ones.
     pub(super) fn known(&self) -> Vec<PeerUrl> {
         let (found, listed) = (self.found(), self.listed.load());
         let listed = listed.iter().filter(|url| found.as_ref() != Some(url));
         found.iter().chain(listed).cloned().collect()
     }
 
-    /// Those that [`Addresses::known`] lacks.
+    /// Returns the fallback and reported addresses that are not in [`Addresses::primary`].
     pub(super) fn unknown(&self) -> Vec<PeerUrl> {
         let known = self.known();
         let (others, reported) = (self.others.load(), self.reported.load());
@@ -53,13 +53,13 @@ impl Addresses {
         others.iter().chain(reported).filter(|url| !known.contains(url)).cloned().collect()
     }
 
-    /// Notes that it was reached there.
+    /// Records a successful connection to `url`.
     pub(super) fn reached(&self, url: &PeerUrl) {
         let is_listed = self.listed.load().contains(url);
         self.found.store((!is_listed).then(|| Arc::new(url.clone())));
     }
 
-    /// Where it was reached last, if that is not listed.
+    /// Returns the last address that worked, unless it is advertised.
     pub(super) fn found(&self) -> Option<PeerUrl> {
         let found = self.found.load_full()?;
         (!self.listed.load().contains(&found)).then(|| (*found).clone())

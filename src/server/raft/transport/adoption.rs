@@ -1,5 +1,5 @@
-//! The peer port of a member that adopts etcd's data: one page, on which it tells the others where
-//! it stands. A member that runs has that page too.
+//! The HTTP endpoint on the peer port through which a member that adopts etcd's data publishes its
+//! adoption status. Running members serve it too.
 
 use std::{io, time::Duration};
 
@@ -19,10 +19,10 @@ use base::{
 
 pub(super) const PAGE: &str = "/orrery/adoption";
 
-/// For one question with its answer.
+/// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a member says of itself. These names are on disk, too.
+/// A member's adoption status. The field names are also stored on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub member: u64,
@@ -36,13 +36,14 @@ pub struct Claim {
 pub enum Stand {
     #[default]
     Undecided,
-    /// For good: for this member, and for whomever that is for.
+    /// An irrevocable vote for this member and, transitively, for the member it votes for.
     For(u64),
-    /// It has the data that the cluster goes on with.
+    /// This member's data becomes the cluster's data.
     Won,
 }
 
-/// Tells whoever asks, for ever. Connections that fail are those of an etcd, or are made again.
+/// Serves the claim forever. Connection errors are ignored: they come from an etcd, or the client
+/// retries.
 pub async fn tell_claim(
     mut listener: Box<dyn Listener>,
     tls: Option<&Tls>,
@@ -75,7 +76,8 @@ async fn answer(mut stream: Stream, cluster: ClusterId, claim: Claim) -> io::Res
     http::respond(stream, cluster, "", answer).await
 }
 
-/// `None` unless a member of this cluster answers there that adopts or has adopted.
+/// Fetches the claim at `url`. Returns `None` unless an adopting or adopted member of `cluster`
+/// responds.
 pub async fn fetch_claim(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -88,6 +90,6 @@ pub async fn fetch_claim(
 
 impl Claim {
     pub(super) fn page(self) -> String {
-        serde_json::to_string(&self).expect("plain fields become JSON") + "\n"
+        serde_json::to_string(&self).expect("claim is serializable") + "\n"
     }
 }

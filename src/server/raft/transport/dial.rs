@@ -1,4 +1,4 @@
-//! Reaching a member: its addresses tried in turn, TLS, the handshake; and the pauses in between.
+//! Dials peers: address selection, TLS, the handshake and retry backoff.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -26,22 +26,22 @@ use base::{
     types::{Format, MemberId},
 };
 
-/// How long one address may take to accept a connection. Several round trips around the earth, or
-/// one lost packet (the first retransmission comes after a second).
+/// Connect timeout per address. Covers several intercontinental round trips, or one lost packet
+/// (first retransmitted after 1 s).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long TLS and the handshake may take on either side.
+/// Timeout for TLS and the handshake, on both sides.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A group that no member has. A hello that names it is refused for that reason by the member that
-/// it is meant for, and for another reason by any other.
+/// A Raft group that does not exist, used to probe an address. The intended member rejects the
+/// hello with `WrongGroup`; any other member gives a different reason.
 pub(super) const KNOCK: u32 = u32::MAX;
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// A member that comes back is found within this time even when it does not dial us.
+/// A restarted member is reconnected within this time, even if it does not dial first.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Makes connections on one lane to one member.
+/// Opens connections to one peer on one lane.
 pub(super) struct Dialer {
     pub(super) identity: Identity,
     pub(super) target: MemberId,
@@ -56,12 +56,12 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    /// A connection on which both sides have agreed, over the first address that works.
+    /// Connects and handshakes at the first primary address that works.
     pub(super) async fn dial(&self) -> Result<Wire, PeerError> {
         self.dial_first(&self.addresses.known()).await
     }
 
-    /// The same, and then at the other addresses where the member may be.
+    /// Like [`Dialer::dial`], but then also tries the fallback addresses.
     pub(super) async fn search(&self) -> Result<Wire, PeerError> {
         match self.dial().await {
             Err(error) => match self.dial_first(&self.addresses.unknown()).await {
@@ -73,17 +73,17 @@ impl Dialer {
         }
     }
 
-    /// Whether the member answers at this address. Its connections stay as they are, whereas one
-    /// that it accepted would replace another.
+    /// Returns whether the peer is listening at `url`. Provokes a rejection, because an accepted
+    /// connection would replace an existing one.
     pub(super) async fn knock(mut self, url: &PeerUrl) -> bool {
         self.terms.group = KNOCK;
         let answer = self.dial_at(url).await;
         matches!(answer, Err(PeerError::Refused(RefusedAt { refusal: Refusal::WrongGroup, .. })))
     }
 
-    /// One after the other, until the member is reached.
+    /// Tries `urls` in order until one succeeds.
     async fn dial_first(&self, urls: &[PeerUrl]) -> Result<Wire, PeerError> {
-        let mut result = Err(PeerError::unreachable(io::ErrorKind::NotFound, "it has no address"));
+        let mut result = Err(PeerError::unreachable(io::ErrorKind::NotFound, "no address"));
         for (number, url) in urls.iter().enumerate() {
             let dialled = self.dial_at(url).await;
             result = match (result, dialled) {
@@ -127,7 +127,7 @@ impl Dialer {
     }
 }
 
-/// A stream to the address, with TLS when its scheme says so.
+/// Connects to `url`, with TLS if its scheme requires it.
 pub(super) async fn connect(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -149,7 +149,7 @@ pub(super) async fn connect(
     Ok(Box::new(bounded(HANDSHAKE_TIMEOUT, stream).await?))
 }
 
-/// An I/O error when the future takes longer.
+/// Runs `future`, converting a timeout to an I/O error.
 pub(super) async fn bounded<T>(
     limit: Duration,
     future: impl Future<Output = io::Result<T>>,
@@ -157,8 +157,8 @@ pub(super) async fn bounded<T>(
     timeout(limit, future).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// When to dial again: pauses double, and each is shortened by up to a quarter so that members that
-/// lost each other at one moment do not all dial at one moment.
+/// Exponential dial backoff. Jitter shortens each delay by up to 25%, so that members disconnected
+/// at the same time do not redial in lockstep.
 pub(super) struct Backoff {
     pause: Duration,
     random: StdRng,
@@ -166,20 +166,20 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// `wake` ends a pause early: the member has shown that it is there.
+    /// `wake` cuts a delay short when the peer is likely to be reachable.
     pub(super) fn new(seed: u64, wake: Arc<Notify>) -> Backoff {
         Backoff { pause: Duration::ZERO, random: StdRng::seed_from_u64(seed), wake }
     }
 
-    /// To be called when a connection ended. One that did not last is no sign of health: two
-    /// members that keep closing each other's connections must not do so as fast as they can.
+    /// Resets the delay if the closed connection was long-lived. Otherwise two members that keep
+    /// closing each other's connections would busy-loop.
     pub(super) fn ended(&mut self, since: Instant) {
         if since.elapsed() >= PAUSE_MAX {
             self.pause = Duration::ZERO;
         }
     }
 
-    /// The end of the pause that is due now; the next one is longer.
+    /// Returns the deadline of the current delay, and doubles the next.
     pub(super) fn next(&mut self) -> Instant {
         let shortened = self.random.random_range(0.75..=1.0);
         let end = Instant::now() + self.pause.mul_f64(shortened);
@@ -187,12 +187,12 @@ impl Backoff {
         end
     }
 
-    /// Waits until `end` or until the member shows itself.
+    /// Waits until `deadline`, or until woken.
     pub(super) async fn wait(&self, end: Instant) {
         self.wait_and(end, std::future::ready(())).await;
     }
 
-    /// Waits until `end` and then for `more`, or until the member shows itself.
+    /// Waits until `deadline` and then for `condition`, or until woken.
     pub(super) async fn wait_and(&self, end: Instant, more: impl Future<Output = ()>) {
         let rested = async {
             tokio::time::sleep_until(end).await;
@@ -221,7 +221,7 @@ mod tests {
             let full = Duration::from_millis(full_ms);
             assert!(*pause <= full && *pause >= full.mul_f64(0.74), "{pause:?} of {full:?}");
         }
-        assert_eq!(found, pauses(&mut Backoff::new(1, Arc::default()), 8), "a seed replays");
+        assert_eq!(found, pauses(&mut Backoff::new(1, Arc::default()), 8), "not deterministic");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! What can go wrong between members.
+//! Errors of the peer transport.
 
 use std::io;
 
@@ -6,36 +6,36 @@ use super::handshake::Refusal;
 use crate::raft::message::Failed;
 use base::{network::PeerUrl, types::MemberId};
 
-/// Why a request to a member has no reply.
+/// The reason a peer request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     #[error("member {0} has no known address")]
     Unknown(MemberId),
     #[error("unreachable: {reason}")]
     Unreachable { kind: io::ErrorKind, reason: String },
-    /// The other member does not let this one in.
+    /// The peer rejected this member's handshake.
     #[error("refused by the peer: {0}")]
     Refused(RefusedAt),
-    /// This member does not accept that the other one is what it says it is.
+    /// This member rejected the peer's identity.
     #[error("refused the peer: {0}")]
     Unrecognised(RefusedAt),
-    #[error("a message of {bytes} bytes, more than the {maximum} allowed")]
+    #[error("message of {bytes} bytes exceeds the limit of {maximum}")]
     TooLarge { bytes: usize, maximum: usize },
-    /// The connection ended after the request was handed over: it may have been received.
+    /// The connection closed after the request was submitted. The peer may have received it.
     #[error("the connection was lost")]
     Disconnected,
-    /// No reply in time. The request may have been received.
+    /// The request timed out. The peer may have received it.
     #[error("no reply in time")]
     TimedOut,
     #[error("failed at the peer: {0}")]
     Failed(Failed),
-    #[error("a reply of the wrong kind")]
+    #[error("unexpected reply type")]
     WrongReply,
-    /// A newer append stream to the same member took its place.
+    /// Replaced by a newer append stream to the same peer.
     #[error("superseded by a newer stream")]
     Superseded,
-    /// The chunks of a snapshot could not be read here.
-    #[error("the snapshot can't be read: {0}")]
+    /// Reading the local snapshot failed.
+    #[error("failed to read snapshot: {0}")]
     Source(String),
     #[error("cancelled")]
     Cancelled,
@@ -43,8 +43,8 @@ pub enum PeerError {
     Stopped,
 }
 
-/// Why one of two members won't talk to the other, and where the other one was dialled. The text is
-/// the reason alone; the log has the address in a field of its own.
+/// A handshake rejection and the URL dialled. Displays only the reason, since logs have a separate
+/// address field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{refusal}")]
 pub struct RefusedAt {
@@ -57,8 +57,8 @@ impl PeerError {
         PeerError::Unreachable { kind, reason: reason.into() }
     }
 
-    /// The outcome of two addresses that have both failed. A process is gone only if both refuse
-    /// the connection.
+    /// Combines the errors from two addresses. The error kind is kept only if both agree: a process
+    /// is known to be gone only if both refuse the connection.
     pub(super) fn and(self, other: &PeerError) -> PeerError {
         match (self, other) {
             (
@@ -68,13 +68,13 @@ impl PeerError {
                 let kind = if kind == *its { kind } else { io::ErrorKind::HostUnreachable };
                 PeerError::unreachable(kind, format!("{reason}; {why}"))
             }
-            // The address that answered has more to say.
+            // The error from an address that responded is more informative.
             (PeerError::Unreachable { .. }, other) => other.clone(),
             (error, _) => error,
         }
     }
 
-    /// Whether it is certain that the other member did not receive the request.
+    /// Returns whether the peer certainly did not receive the request.
     pub fn is_unsent(&self) -> bool {
         match self {
             PeerError::Unknown(_)
@@ -94,12 +94,12 @@ impl PeerError {
     }
 }
 
-/// Why a snapshot that is being received will not be complete.
+/// The reason an incoming snapshot transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("the sender's connection: {0}")]
+    #[error("transfer interrupted: {0}")]
     Interrupted(String),
-    #[error("the sender sends nothing more")]
+    #[error("timed out waiting for the sender")]
     TimedOut,
     #[error("chunks are missing")]
     Incomplete,

@@ -1,4 +1,4 @@
-//! What connections ask of the layer above: which members to let in, and what to answer.
+//! The interfaces through which the transport admits peers and dispatches their requests.
 
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
@@ -14,19 +14,19 @@ use base::{
     types::{ClusterId, MemberId},
 };
 
-/// Judges other members.
+/// Decides which peers may connect.
 pub trait Gate: Send + Sync {
-    /// Whether the member may talk to this one, and whether what answers under its id is it. If its
-    /// incarnation is not the recorded one, it has lost its data and must not come back under its
-    /// id.
+    /// Checks a peer's identity, on both incoming and outgoing connections. A member whose
+    /// incarnation differs from the recorded one has lost its data and must not rejoin under its
+    /// old id.
     fn admit(&self, member: MemberId, incarnation: u64) -> Result<(), Refusal>;
 
-    /// Whether the cluster had this id before it was recovered by force.
+    /// Returns whether the cluster had this id before a forced recovery.
     fn is_former(&self, _cluster: ClusterId) -> bool {
         false
     }
 
-    /// The member `by` does not let this one in. Called at every dial, about once a second.
+    /// Reports that `peer` rejected this member. Called on every dial, about once per second.
     fn refused(&self, by: MemberId, refusal: &Refusal);
 }
 
@@ -36,22 +36,22 @@ pub type AppendRequests = ReceiverStream<AppendRequest>;
 /// The chunks of one snapshot. It is complete when the stream ends without an error.
 pub type SnapshotChunks = ReceiverStream<Result<Bytes, SnapshotError>>;
 
-/// A snapshot that this member is sent.
+/// An incoming snapshot transfer.
 pub struct Arriving {
     pub start: SnapshotStart,
-    /// The sender's name for it; 0 if the sender does not ask what is held of it.
+    /// The sender's snapshot id; 0 if the sender does not request the progress.
     pub name: u64,
-    /// Takes what is held of it since an earlier attempt, before the first chunk is sent.
+    /// Reports the progress of an earlier attempt. The sender waits for it before the first chunk.
     pub held: oneshot::Sender<SnapshotHeld>,
     pub chunks: SnapshotChunks,
 }
 
-/// Answers what other members ask. A future is dropped when the connection ends.
+/// Handles peer requests. A returned future is dropped when its connection closes.
 pub trait Handler: Send + Sync + 'static {
-    /// What came over the urgent lane. A single append is a heartbeat.
+    /// Handles a request on the control lane. A unary append is a heartbeat.
     fn answer(&self, from: MemberId, request: Request) -> BoxFuture<'_, Result<Reply, Failed>>;
 
-    /// One reply for each request, in order. The stream ends after a conflict or a higher vote.
+    /// Yields one reply per request, in order. The stream ends after a conflict or a higher vote.
     fn append_stream(
         &self,
         from: MemberId,
@@ -64,23 +64,23 @@ pub trait Handler: Send + Sync + 'static {
         arriving: Arriving,
     ) -> BoxFuture<'_, Result<SnapshotReply, Failed>>;
 
-    /// The JSON body of `GET /version`.
+    /// Returns the JSON body of `GET /version`.
     fn version(&self) -> String;
 
-    /// For `GET /members`.
+    /// Returns the members for `GET /members`.
     fn members(&self) -> Vec<Member>;
 
-    /// Answers somebody who asks to join; `None` where nobody can.
+    /// Handles a join request. Returns `None` if joining is not supported.
     fn join(&self, _asked: Bytes) -> Option<BoxFuture<'static, Bytes>> {
         None
     }
 
-    /// The members that have run.
+    /// Returns the members that have started at least once.
     fn started(&self) -> Vec<MemberId> {
         Vec::new()
     }
 
-    /// The ids that the cluster had before it was recovered by force.
+    /// Returns the cluster's ids from before forced recoveries.
     fn former(&self) -> Vec<ClusterId> {
         Vec::new()
     }

@@ -1,18 +1,19 @@
-//! The first words on a connection: which member dials, which one it means to reach, and what for.
+//! The connection handshake, which identifies the dialling member, its intended target and the
+//! lane.
 //!
 //! ```text
-//! hello   magic, format u16, length u16 of what follows but the checksum,
+//! hello   magic, format u16, body length u16 (excluding the checksum),
 //!         cluster u64, member u64, incarnation u64, target u64, lane u8, group u32; crc32c u32
-//! answer  magic, format u16, code u8 (0 for welcome), incarnation u64, length u16 of the text,
-//!         text; crc32c u32
+//! reply   magic, format u16, code u8 (0 = accepted), incarnation u64, reason length u16,
+//!         reason; crc32c u32
 //! ```
-//! Numbers are little-endian. What comes before `cluster` in the hello, and the whole answer, stay
-//! as they are in every later format, so that members of different formats can tell each other so.
+//! Integers are little-endian. The hello fields before `cluster` and the whole reply are fixed for
+//! all future formats, so that members can always report a format mismatch.
 //!
-//! A hello has the oldest format whose readers understand it, an answer the newest one that its
-//! sender speaks. So the dialler, which asks all the questions, knows what it may ask, and members
-//! of two releases work together. Once the log may hold what older releases would skip, a hello has
-//! that format, so that they refuse the connection instead.
+//! A hello carries the oldest format that can parse it, and a reply the newest format that its
+//! sender supports. The dialler, which sends all requests, thus knows which ones it may use, so
+//! different releases interoperate. Once the log may contain commands that older releases would
+//! skip, the hello carries that format, and those releases reject the connection.
 //!
 //! | format | adds |
 //! | --- | --- |
@@ -31,72 +32,72 @@ use base::{
 
 /// No text protocol begins with a zero byte.
 pub(crate) const MAGIC: &[u8; 8] = b"\0orrery\n";
-/// What this code speaks on a connection: the frames and all messages in them.
+/// The newest wire format (frames and messages) that this release supports.
 pub(super) const FORMAT: u16 = Format::NEWEST.0;
-/// The oldest format with our hello; every member understands it.
+/// The oldest format with this hello layout. Every release supports it.
 pub(super) const FORMAT_OLDEST: u16 = 1;
-/// From this format on traces travel with appends.
+/// The first format in which appends carry traces.
 pub(super) const FORMAT_TRACED: u16 = 2;
 
 const PREFIX_BYTES: usize = 8 + 2 + 2;
 const BODY_BYTES: usize = 4 * 8 + 1 + 4;
 const CRC_BYTES: usize = 4;
-/// A later format's hello may be longer, but not without end.
+/// Upper bound for the longer hellos of future formats.
 const BODY_BYTES_MAX: usize = 1024;
 const ANSWER_BYTES: usize = 8 + 2 + 1 + 8 + 2;
-/// Reasons are one sentence.
+/// Maximum length of a rejection reason, which is a single sentence.
 const REASON_BYTES_MAX: usize = 1024;
 
-/// What a connection is for. Each lane has its own, so that none waits behind another's bytes.
+/// The purpose of a connection. Separate connections avoid head-of-line blocking between lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Votes, heartbeats, and requests of the layer above.
     Urgent = 1,
-    /// Entries of the log.
+    /// Log entries.
     Replication = 2,
     Snapshot = 3,
 }
 
-/// How a member introduces itself to the member `target`.
+/// The dialler's handshake message to `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// A member that knows no format as new as this one refuses the connection.
+    /// The minimum format that the receiver must support.
     pub format: u16,
     pub cluster: ClusterId,
     pub member: MemberId,
-    /// Made with the sender's data directory: a member that lost its data has another.
+    /// Generated with the sender's data directory, so it changes if the data is lost.
     pub incarnation: u64,
     pub target: MemberId,
     pub lane: Lane,
     pub group: u32,
 }
 
-/// Why a member won't talk to another.
+/// The reason a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("it belongs to another cluster")]
+    #[error("member belongs to another cluster")]
     WrongCluster,
-    #[error("it meant to reach another member")]
+    #[error("connection was meant for another member")]
     WrongTarget,
-    #[error("it asks for a Raft group that is not here")]
+    #[error("unknown Raft group")]
     WrongGroup,
-    #[error("it is not a member of the cluster")]
+    #[error("not a member of the cluster")]
     UnknownMember,
-    #[error("it has been removed from the cluster")]
+    #[error("member has been removed from the cluster")]
     RemovedMember,
-    #[error("its data directory is not the one that the cluster knows under its id")]
+    #[error("member's data directory is not the one recorded for its id")]
     IncarnationDiffers,
     #[error("its connections have a newer format")]
     NewerFormat,
-    #[error("the cluster was recovered by force without it, and has another id since")]
+    #[error("the cluster was recovered by force without this member and has a new id")]
     ClusterRecovered,
-    /// A reason that a newer version has and this one does not.
+    /// A reason defined only by a newer release.
     #[error("{0}")]
     Other(String),
 }
 
 impl Refusal {
-    /// Codes are on the wire: they never change.
+    /// Returns the wire code. Codes never change.
     fn code(&self) -> u8 {
         match self {
             Refusal::WrongCluster => 1,
@@ -126,20 +127,20 @@ impl Refusal {
     }
 }
 
-/// What received bytes begin with.
+/// The classification of a connection's first bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Opening {
-    /// Too little to tell.
+    /// More bytes are needed.
     More,
     Hello(Hello),
-    /// A hello that only a newer version can read.
+    /// A hello that only a newer release can parse.
     NewerHello,
-    /// Text: an HTTP request, perhaps.
+    /// Text, possibly an HTTP request.
     Text,
     Garbage,
 }
 
-/// Judges what has been received so far; a whole hello is taken out of `received`.
+/// Classifies the bytes received so far. Consumes a complete hello from `received`.
 pub(crate) fn opening(received: &mut BytesMut) -> Opening {
     let compared = received.len().min(MAGIC.len());
     if received[..compared] != MAGIC[..compared] {
@@ -205,8 +206,8 @@ impl Hello {
     }
 }
 
-/// What the dialled member says: what it speaks, its incarnation, and whether the dialler may go
-/// on.
+/// The reply to a hello: the responder's newest format, its incarnation, and whether it accepts the
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) format: u16,
@@ -236,17 +237,17 @@ impl Answer {
         let bad = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut answer = vec![0; ANSWER_BYTES];
         stream.read_exact(&mut answer).await?;
-        let mut fields = answer.strip_prefix(MAGIC).ok_or_else(|| bad("not a peer's port"))?;
+        let mut fields = answer.strip_prefix(MAGIC).ok_or_else(|| bad("not a peer port"))?;
         let format = fields.get_u16_le();
         let (code, incarnation) = (fields.get_u8(), fields.get_u64_le());
         let length = usize::from(fields.get_u16_le());
         if length > REASON_BYTES_MAX {
-            return Err(bad("an answer of impossible length"));
+            return Err(bad("handshake reply is too long"));
         }
         answer.resize(ANSWER_BYTES + length, 0);
         stream.read_exact(&mut answer[ANSWER_BYTES..]).await?;
         if stream.read_u32_le().await? != crc32c::crc32c(&answer) {
-            return Err(bad("a damaged answer"));
+            return Err(bad("handshake checksum mismatch"));
         }
         let verdict = match code {
             0 => Ok(()),
@@ -264,8 +265,8 @@ fn put_crc(out: &mut BytesMut) {
     out.put_u32_le(crc);
 }
 
-/// The dialler's side: says hello and waits for the answer. The other side sends nothing after it
-/// until it is asked something, so nothing of it is lost here.
+/// Runs the client side of the handshake. The peer sends nothing after the reply until it gets a
+/// request, so no bytes are lost.
 pub(crate) async fn introduce(stream: &mut Stream, hello: &Hello) -> io::Result<Answer> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
@@ -357,7 +358,7 @@ mod tests {
         }
     }
 
-    /// A stream that delivers `bytes` and ends.
+    /// Returns a stream that yields `bytes` and then EOF.
     fn delivering(bytes: &[u8]) -> impl base::network::Connection + use<> {
         tokio::io::join(io::Cursor::new(bytes.to_vec()), tokio::io::sink())
     }

@@ -1,5 +1,5 @@
-//! What the peer port says to HTTP: `/version` and `/members`, as etcd's does; and the client that
-//! a joining member uses to learn the list of members.
+//! HTTP on the peer port: the etcd-compatible `/version` and `/members` endpoints, and the client
+//! with which a joining member fetches the member list.
 
 use std::{io, time::Duration};
 
@@ -19,31 +19,31 @@ use base::{
     types::{ClusterId, MemberId},
 };
 
-/// Longest head of a request. Ours has 100 bytes, and so has curl's.
+/// Maximum size of a request head. Orrery and curl both send about 100 bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
-/// Room for a list of a thousand members with their URLs.
+/// Enough for a list of 1,000 members with their URLs.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// How long to wait for the list of members in all.
+/// Overall timeout for fetching the member list.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CLUSTER_HEADER: &str = "X-Etcd-Cluster-ID";
-/// Only where there are any.
+/// Omitted if there are no former ids.
 const FORMER_HEADER: &str = "X-Orrery-Former-Cluster-IDs";
-/// Members that have run. Client URLs in the list show that as well, but a witness has none.
+/// Members that have started at least once. Client URLs also indicate this, but a witness has none.
 const STARTED_HEADER: &str = "X-Orrery-Started-Members";
 
-/// A cluster, as one of its members describes it.
+/// A cluster's identity and members, as reported by one member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// The ids that it had before it was recovered by force.
+    /// Cluster ids from before forced recoveries.
     pub former: Vec<ClusterId>,
     pub members: Vec<Member>,
-    /// Ids of those that have run.
+    /// Members that have started at least once.
     pub started: Vec<MemberId>,
 }
 
-/// One member in JSON, with etcd's names.
+/// The JSON form of a member, with etcd's field names.
 #[derive(Serialize, Deserialize)]
 struct Row {
     id: u64,
@@ -81,8 +81,8 @@ impl From<Row> for Member {
     }
 }
 
-/// Answers one request and closes the connection. `received` has been read from it already. The
-/// caller bounds the time.
+/// Serves one request and closes the connection. `received` holds the bytes already read. The
+/// caller applies the timeout.
 pub(super) async fn serve(
     mut stream: Stream,
     mut received: BytesMut,
@@ -102,13 +102,13 @@ pub(super) async fn serve(
 pub(super) async fn read_head(stream: &mut Stream, received: &mut BytesMut) -> io::Result<()> {
     while head_end(received).is_none() {
         if received.len() > REQUEST_BYTES_MAX || stream.read_buf(received).await? == 0 {
-            return Err(io::Error::other("it is no HTTP request"));
+            return Err(io::Error::other("invalid HTTP request"));
         }
     }
     Ok(())
 }
 
-/// `headers` are whole lines.
+/// Writes a response and closes the connection. `headers` consists of complete lines.
 pub(super) async fn respond(
     mut stream: Stream,
     cluster: ClusterId,
@@ -125,7 +125,7 @@ pub(super) async fn respond(
     stream.shutdown().await
 }
 
-/// A header with this list; nothing where it is empty.
+/// Formats a comma-separated header line; empty if there are no items.
 fn list(header: &str, items: impl Iterator<Item = String>) -> String {
     let items: Vec<String> = items.collect();
     if items.is_empty() { String::new() } else { format!("{header}: {}\r\n", items.join(",")) }
@@ -136,9 +136,9 @@ fn page(path: &[u8], handler: &dyn Handler) -> Option<String> {
         b"/version" => Some(handler.version()),
         b"/members" => {
             let rows: Vec<Row> = handler.members().into_iter().map(Row::from).collect();
-            Some(serde_json::to_string(&rows).expect("rows of plain fields become JSON") + "\n")
+            Some(serde_json::to_string(&rows).expect("members are serializable") + "\n")
         }
-        // Whoever knows the members has the state.
+        // A member with a member list already has the adopted state.
         _ if path == adoption::PAGE.as_bytes() && !handler.members().is_empty() => {
             Some(Claim { stand: Stand::Won, ..Claim::default() }.page())
         }
@@ -146,7 +146,7 @@ fn page(path: &[u8], handler: &dyn Handler) -> Option<String> {
     }
 }
 
-/// Status line and body for a request's head. `page` is given the path.
+/// Returns the status and body for a request head. `get` maps a path to a body.
 pub(super) fn answer(
     head: &[u8],
     page: impl FnOnce(&[u8]) -> Option<String>,
@@ -169,11 +169,11 @@ fn head_end(bytes: &[u8]) -> Option<usize> {
 pub enum FetchError {
     #[error("{url}: {error}")]
     Io { url: PeerUrl, error: io::Error },
-    #[error("{url} does not answer as a member's peer URL does: {reason}")]
+    #[error("{url} is not a member's peer URL: {reason}")]
     Answer { url: PeerUrl, reason: String },
 }
 
-/// The cluster as the member at `url` knows it. Takes a few seconds at most.
+/// Fetches the cluster information from the member at `url`, within a few seconds.
 pub async fn fetch_members(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -184,7 +184,7 @@ pub async fn fetch_members(
     parse(&response).map_err(|reason| FetchError::Answer { url: url.clone(), reason })
 }
 
-/// The whole response to a GET.
+/// Sends a GET and returns the raw response.
 pub(super) async fn request(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -194,8 +194,8 @@ pub(super) async fn request(
     exchange(network, tls, url, (&format!("GET {path}"), "")).await
 }
 
-/// The same for any method and path, with whole lines of headers. HTTP/1.0, so that the end of the
-/// response is the end of the connection.
+/// Sends a request and returns the raw response. `line` is the method and path; `headers` consists
+/// of complete lines. Uses HTTP/1.0, so the response ends at EOF.
 pub(super) async fn exchange(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -211,7 +211,7 @@ pub(super) async fn exchange(
     Ok(response)
 }
 
-/// A whole response of a member that has the page.
+/// A complete 200 response from a member.
 pub(super) struct Page<'a> {
     head: &'a str,
     pub(super) cluster: ClusterId,
@@ -221,19 +221,19 @@ pub(super) struct Page<'a> {
 impl Page<'_> {
     pub(super) fn read(response: &[u8]) -> Result<Page<'_>, String> {
         if response.len() > RESPONSE_BYTES_MAX {
-            return Err("the answer is too long".to_owned());
+            return Err("response is too long".to_owned());
         }
-        let (head, body) = response.split_at(head_end(response).ok_or("no HTTP")?);
-        let head = str::from_utf8(head).map_err(|_| "no HTTP")?;
+        let (head, body) = response.split_at(head_end(response).ok_or("not HTTP")?);
+        let head = str::from_utf8(head).map_err(|_| "not HTTP")?;
         let status =
-            head.lines().next().and_then(|line| line.split(' ').nth(1)).ok_or("no HTTP")?;
+            head.lines().next().and_then(|line| line.split(' ').nth(1)).ok_or("not HTTP")?;
         if status != "200" {
             return Err(format!("status {status}"));
         }
         let cluster = id(field(head, CLUSTER_HEADER).ok_or("no cluster id")?);
-        let cluster = ClusterId(cluster.ok_or("a bad cluster id")?);
+        let cluster = ClusterId(cluster.ok_or("bad cluster id")?);
         if field(head, "Content-Length").is_some_and(|length| length != body.len().to_string()) {
-            return Err("the answer was cut off".to_owned());
+            return Err("response was cut off".to_owned());
         }
         Ok(Page { head, cluster, body })
     }
@@ -253,8 +253,8 @@ fn parse(response: &[u8]) -> Result<Cluster, String> {
     let ids = |name: &str| -> Option<Vec<u64>> {
         field(head, name).into_iter().flat_map(|ids| ids.split(',')).map(id).collect()
     };
-    let former = ids(FORMER_HEADER).ok_or("a bad former cluster id")?;
-    let started = ids(STARTED_HEADER).ok_or("a bad id of a member")?;
+    let former = ids(FORMER_HEADER).ok_or("bad former cluster id")?;
+    let started = ids(STARTED_HEADER).ok_or("bad member id")?;
     let rows: Vec<Row> = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let members = rows.into_iter().map(Member::from).collect();
     Ok(Cluster {
@@ -309,8 +309,8 @@ mod tests {
             let error = parse(response.as_bytes()).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
-        check("", "no HTTP");
-        check("220 smtp.example ESMTP\r\n", "no HTTP");
+        check("", "not HTTP");
+        check("220 smtp.example ESMTP\r\n", "not HTTP");
         check("HTTP/1.1 404 Not Found\r\n\r\n", "status 404");
         check("HTTP/1.1 200 OK\r\n\r\n[]", "no cluster id");
         check("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: xyz\r\n\r\n[]", "bad cluster id");
@@ -331,7 +331,7 @@ mod tests {
         is_parsed("3\r\nX-Orrery-Started-Members: b,1", 3, &[], &[11, 1]);
         check(
             "HTTP/1.1 200 OK\r\nx-etcd-cluster-id: 1\r\nX-Orrery-Former-Cluster-IDs: a,\r\n\r\n[]",
-            "a bad former cluster id",
+            "bad former cluster id",
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Connections that other members made: at most one per member and lane.
+//! Registry of inbound peer connections: at most one per member and lane.
 
 use std::{
     collections::BTreeMap,
@@ -15,8 +15,8 @@ use super::{
 };
 use base::types::MemberId;
 
-/// What is connected now. A member that dials anew has given up its older connection, perhaps
-/// without our having heard of it, so the newer one takes its place.
+/// The open inbound connections. A member that redials has abandoned its previous connection,
+/// possibly unnoticed here, so the new one replaces it.
 #[derive(Default)]
 pub(super) struct Incoming(Mutex<Connections>);
 
@@ -27,7 +27,8 @@ struct Connections {
 }
 
 impl Incoming {
-    /// Ends the older connection and gives the new one a number. `close` ends the new one.
+    /// Registers a connection, closes the previous one, and returns the new id. Cancelling `close`
+    /// closes the new connection.
     pub(super) fn enter(&self, hello: &Hello, close: CancellationToken) -> u64 {
         let mut connections = self.lock();
         connections.count += 1;
@@ -39,7 +40,7 @@ impl Incoming {
         number
     }
 
-    /// The connection of that number is over.
+    /// Removes connection `id`, unless it has been replaced.
     pub(super) fn leave(&self, hello: &Hello, number: u64) {
         let mut connections = self.lock();
         let key = (hello.member, hello.lane);
@@ -48,7 +49,7 @@ impl Incoming {
         }
     }
 
-    /// Ends all connections of the member.
+    /// Closes all connections from `member`.
     pub(super) fn close(&self, member: MemberId) {
         self.lock().by_lane.retain(|(from, _), (_, close)| {
             if *from == member {
@@ -58,26 +59,26 @@ impl Incoming {
         });
     }
 
-    /// How many are connected.
+    /// Returns the number of open connections.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         self.lock().by_lane.len()
     }
 
-    /// How many there have been.
+    /// Returns the number of connections ever registered.
     #[cfg(test)]
     pub(super) fn entered(&self) -> u64 {
         self.lock().count
     }
 
-    /// No change can be left half-way by a panic, so a poisoned lock is as good as another.
+    /// Ignores poisoning: a panic cannot leave a change half done.
     fn lock(&self) -> MutexGuard<'_, Connections> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Lets a log line about a connection that came to nothing through: once for each reason and
-/// address, and then seldom. Never more than one a second, however many reasons there are.
+/// Rate-limits log lines about failed connections: one per reason and address, with rare repeats,
+/// and at most 1 per second overall.
 #[derive(Default)]
 pub(super) struct Seldom(Mutex<Said>);
 
@@ -89,14 +90,14 @@ struct Said {
 }
 
 impl Seldom {
-    /// `None` to log nothing now; otherwise how many lines were left out since the last one.
+    /// Returns `None` to suppress the line, or else the number suppressed since the last line.
     pub(super) fn allow(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = Instant::now();
-        // Without the port, which is another one for each connection.
+        // Omit the port, which differs for each connection.
         let reason = format!("{:?} {reason}", from.map(|from| from.ip()));
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_early = said.last.is_some_and(|last| now - last < Duration::from_secs(1));
-        // A reason that comes too early is not noted as told: its next line gets through.
+        // A line dropped by the global limit is not recorded, so its next occurrence is logged.
         if is_early || !said.reasons.is_due(&reason) {
             said.unsaid += 1;
             return None;
@@ -118,7 +119,7 @@ mod tests {
             seldom.allow(Some(SocketAddr::from(([10, 0, 0, host], port))), reason)
         };
         let second = Duration::from_secs(1);
-        assert_eq!([allow(1, "wrong"), allow(2, "wrong")], [Some(0), None], "one a second");
+        assert_eq!([allow(1, "wrong"), allow(2, "wrong")], [Some(0), None], "rate limit");
         tokio::time::advance(second).await;
         assert_eq!([allow(1, "wrong"), allow(2, "wrong")], [None, Some(2)]);
         tokio::time::advance(second).await;

@@ -1,5 +1,5 @@
-//! How somebody who is no member yet asks one to be let in: by HTTP at its peer port. Question and
-//! answer are opaque here, and travel in Base64.
+//! The HTTP join request that a prospective member sends to a peer port. Request and response are
+//! opaque here, and are Base64-encoded.
 
 use std::time::Duration;
 
@@ -15,22 +15,24 @@ use base::{
 const REQUEST: &str = "POST /orrery/join";
 const HEADER: &str = "X-Orrery-Join";
 
-/// For one question with its answer.
+/// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The question in the head of a request, if it is one.
+/// Extracts the payload from an HTTP request head, if it is a join request.
 pub(super) fn question(head: &[u8]) -> Option<Bytes> {
     let head = str::from_utf8(head).ok()?.strip_prefix(REQUEST)?.strip_prefix(' ')?;
     STANDARD.decode(http::field(head, HEADER)?).ok().map(Bytes::from)
 }
 
-/// The page that has an answer: a string of JSON.
+/// Encodes a response body as a JSON string.
 pub(super) fn page(answer: &[u8]) -> String {
     format!("\"{}\"\n", STANDARD.encode(answer))
 }
 
+/// Sends a join request to `url` and returns the response.
+///
 /// # Errors
-/// Why there is no answer.
+/// Fails if the peer is unreachable or its response is invalid.
 pub async fn post_join(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -40,7 +42,7 @@ pub async fn post_join(
     let header = format!("{HEADER}: {}\r\n", STANDARD.encode(question));
     let response = bounded(TIMEOUT, http::exchange(network, tls, url, (REQUEST, &header))).await;
     let response = response.map_err(|error| tls::words(&error))?;
-    let strange = |why| format!("no peer URL of a release that knows --join: {why}");
+    let strange = |why| format!("not a peer URL of a release that supports --join: {why}");
     let text: String = serde_json::from_slice(http::Page::read(&response).map_err(strange)?.body)
         .map_err(|error| strange(error.to_string()))?;
     STANDARD.decode(text).map(Bytes::from).map_err(|error| strange(error.to_string()))

@@ -1,9 +1,9 @@
-//! The replication lane to one member: a stream of append requests, pipelined, replies in order.
+//! The replication lane to one peer: pipelined append requests with in-order replies.
 //!
-//! The connection is made before there is a stream, so that a new leader can send its first entries
-//! at once, and it outlives the stream. The id of a frame is the stream's number and the request's
-//! number in it, 32 bits each; the first request of a new number ends the stream before it on both
-//! sides.
+//! The connection is opened before any stream, so that a new leader can send its first entries
+//! immediately, and it outlives streams. A frame id consists of the stream id and the request's
+//! sequence number, 32 bits each. The first request with a new stream id ends the previous stream
+//! on both sides.
 
 use std::{
     collections::VecDeque,
@@ -28,43 +28,41 @@ use super::{
 use crate::raft::message::{AppendReply, AppendRequest, Message, Reply, Request};
 use base::sync::watch;
 
-/// Requests of one stream that have been sent and whose replies have not been taken. The other side
-/// has room for as many and closes a connection that sends more, so both must have the same number.
+/// Maximum requests per stream whose replies have not been consumed. The receiver buffers this many
+/// and closes a connection that exceeds it, so both sides must use the same value.
 pub(super) const WINDOW_MESSAGES: usize = 64;
 
-/// Bytes of requests in flight beyond which no further one is sent. Enough for 100 MB/s over a
-/// round trip of 80 ms.
+/// Sending pauses at this many bytes in flight. Enough for 100 MB/s at a round-trip time of 80 ms.
 pub(super) const WINDOW_BYTES: usize = 8 << 20;
 
-/// A stream with unanswered requests is dead after this many quarters of the time limit without a
-/// sign of progress, and a connection without a sign of life. Ticks, not the clock, for the reason
-/// given in urgent.rs.
+/// Ticks (quarters of the idle timeout) after which a connection without activity, or a stream with
+/// pending requests and no progress, is dead. See urgent.rs for why ticks are counted instead of
+/// elapsed time.
 const DEAD_AFTER: u32 = 5;
 
-/// Streams that wait for the lane: each supersedes the one before it, so there is no point in many.
+/// Capacity of the queue of stream open requests. Each supersedes the previous, so few are needed.
 pub(super) const QUEUED_STREAMS: usize = 4;
 
-/// Requests that were handed over and do not fit in the window yet. A few, so that one write takes
-/// more than one of them.
+/// Requests queued behind the window. More than one, so that writes can be batched.
 const QUEUED_REQUESTS: usize = 4;
 
-/// The sending half of a stream. Dropping it ends the stream once the outstanding replies are in.
+/// The sending half of a stream. Dropping it ends the stream after the outstanding replies.
 #[derive(Debug)]
 pub struct AppendSender(mpsc::Sender<AppendRequest>);
 
 impl AppendSender {
-    /// Waits while the window is full.
+    /// Sends a request, waiting while the window is full.
     ///
     /// # Errors
-    /// When the stream is over; the receiver has the reason.
+    /// Fails if the stream has ended. The receiving half yields the reason.
     pub async fn send(&self, request: AppendRequest) -> Result<(), PeerError> {
         self.0.send(request).await.map_err(|_| PeerError::Disconnected)
     }
 }
 
-/// The receiving half: one reply per request, in their order, then the end. The last item is an
-/// error when the stream did not end by itself. It ends by itself when the sender was dropped, and
-/// after a conflict or a higher vote. Dropping it ends the stream.
+/// The receiving half of a stream: yields one reply per request, in order. The stream ends normally
+/// when the sender is dropped, or after a conflict or a higher vote; otherwise the last item is an
+/// error. Dropping the receiver ends the stream.
 #[derive(Debug)]
 pub struct AppendReceiver(mpsc::Receiver<Result<AppendReply, PeerError>>);
 
@@ -76,15 +74,15 @@ impl Stream for AppendReceiver {
     }
 }
 
-/// A request for a stream.
+/// A request to open a stream.
 pub(super) type Opening = oneshot::Sender<Result<(AppendSender, AppendReceiver), PeerError>>;
 
-/// The frame id of a request and of its reply.
+/// Returns the frame id of a request and its reply.
 pub(super) fn frame_id(stream: u32, request: u32) -> u64 {
     u64::from(stream) << 32 | u64::from(request)
 }
 
-/// The two numbers in a frame id.
+/// Splits a frame id into stream id and sequence number.
 pub(super) fn split_id(id: u64) -> (u32, u32) {
     ((id >> 32) as u32, id as u32)
 }
@@ -92,15 +90,15 @@ pub(super) fn split_id(id: u64) -> (u32, u32) {
 pub(super) struct Lane {
     pub(super) dialer: Dialer,
     pub(super) queue: mpsc::Receiver<Opening>,
-    /// The urgent lane's, which tells whether the member can be reached.
+    /// State of the control lane, which indicates whether the peer is reachable.
     pub(super) link: watch::Receiver<Link>,
     pub(super) backoff: Backoff,
     pub(super) patience: Patience,
 }
 
 impl Lane {
-    /// Runs until no caller is left that could ask for a stream. A caller waits for the dial, and
-    /// is refused at once while the member is known to be down.
+    /// Runs until all handles are dropped. An open request waits for a dial in progress, and fails
+    /// immediately while the peer is known to be down.
     pub(super) async fn run(mut self) {
         while !self.queue.is_closed() {
             let down = match self.dialer.dial().await {
@@ -115,9 +113,8 @@ impl Lane {
             };
             let end = self.backoff.next();
             let Lane { queue, link, backoff, .. } = &mut self;
-            // For a member that is down the urgent lane's attempts are enough. When the member has
-            // reached us, that lane may still wait for an answer from before: so this ends the
-            // pause as well.
+            // While the peer is down, leave redialling to the control lane. An inbound connection
+            // from the peer also ends the wait, since that lane may be stuck in an earlier attempt.
             let is_up = async {
                 let _ = link.wait_for(|link| !matches!(link, Link::Down { .. })).await;
             };
@@ -130,7 +127,7 @@ impl Lane {
         }
     }
 
-    /// Serves one connection until it ends; why it ended.
+    /// Drives one connection until it closes, and returns the reason.
     async fn converse(&mut self, wire: Wire) -> wire::Error {
         let Wire { mut reader, mut writer } = wire;
         let mut current = Current { number: 0, active: None };
@@ -182,16 +179,16 @@ impl Lane {
     }
 }
 
-/// Refuses callers until none is left that could ask. Where the member is not known to be down,
-/// they wait instead.
+/// Fails open requests with `down` until the queue closes. If the peer is not known to be down,
+/// leaves them queued.
 async fn refuse_all(queue: &mut mpsc::Receiver<Opening>, down: Option<PeerError>) {
     let Some(error) = down else { return std::future::pending().await };
     while let Some(opening) = queue.recv().await {
-        let _ = opening.send(Err(error.clone())); // who asked may have given up
+        let _ = opening.send(Err(error.clone())); // the caller may be gone
     }
 }
 
-/// The newest stream on a connection, if it is not over.
+/// The latest stream on a connection. `active` is `None` once it has ended.
 struct Current {
     number: u32,
     active: Option<Active>,
@@ -199,19 +196,19 @@ struct Current {
 
 struct Active {
     requests: mpsc::Receiver<AppendRequest>,
-    /// Nothing more comes from `requests`.
+    /// The sender has been dropped and `requests` is drained.
     complete: bool,
     replies: Replies,
-    /// Room for the reply to the next request: taken before the request is, so that a receiver that
-    /// does not take its replies holds up the requests and not the connection.
+    /// Channel capacity for the next reply. Reserved before a request is dequeued, so that a slow
+    /// receiver blocks new requests rather than the connection.
     slot: Option<Slot>,
-    /// Room for the reason why the stream failed.
+    /// Channel capacity reserved for a final error.
     last: Slot,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
-    /// Number of the next request.
+    /// Sequence number of the next request.
     next: u32,
-    /// Number of the next reply.
+    /// Sequence number of the next reply.
     answered: u32,
     quiet_ticks: u32,
 }
@@ -224,7 +221,7 @@ struct InFlight {
     slot: Slot,
 }
 
-/// What the owner of the stream's halves did.
+/// An action by the owner of the stream.
 enum Event {
     Request(AppendRequest),
     /// The sender was dropped.
@@ -237,7 +234,7 @@ impl Current {
     fn open(number: u32, opening: Opening) -> Current {
         let (request_sender, requests) = mpsc::channel(QUEUED_REQUESTS);
         let (replies, reply_receiver) = mpsc::channel(WINDOW_MESSAGES + 1); // one for `last`
-        let last = replies.clone().try_reserve_owned().expect("a new channel has room");
+        let last = replies.clone().try_reserve_owned().expect("new channel has capacity");
         let halves = (AppendSender(request_sender), AppendReceiver(reply_receiver));
         let is_wanted = opening.send(Ok(halves)).is_ok();
         let active = is_wanted.then_some(Active {
@@ -255,7 +252,7 @@ impl Current {
         Current { number, active }
     }
 
-    /// Dropping the future loses nothing.
+    /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Event {
         let Some(active) = &mut self.active else { return std::future::pending().await };
         let has_room = active.has_room();
@@ -285,7 +282,7 @@ impl Current {
         self.end_if_done();
     }
 
-    /// Sends a request if one can be had and sent without waiting.
+    /// Sends a queued request if possible without waiting. Returns whether it did.
     fn send_queued(&mut self, writer: &mut Writer) -> bool {
         let Some(active) = self.active.as_mut().filter(|active| active.has_room()) else {
             return false;
@@ -304,7 +301,7 @@ impl Current {
     fn take_reply(&mut self, id: u64, reply: Reply) -> Result<(), wire::Error> {
         let (number, request) = split_id(id);
         let Some(active) = self.active.as_mut().filter(|_| number == self.number) else {
-            return Ok(()); // late, of a stream that is over
+            return Ok(()); // late reply to an ended stream
         };
         let reply = match reply {
             Reply::Append(reply) => reply,
@@ -347,7 +344,7 @@ impl Current {
         }
     }
 
-    /// Called at each tick.
+    /// Counts a tick and returns whether the stream has timed out.
     fn is_dead(&mut self, has_advanced: bool) -> bool {
         let Some(active) = &mut self.active else { return false };
         let is_quiet = !active.in_flight.is_empty() && !has_advanced;
@@ -365,7 +362,7 @@ impl Active {
         if !writer.takes_traces() {
             request.traces = Vec::new();
         }
-        let slot = self.slot.take().expect("a request is taken only once there is a slot for it");
+        let slot = self.slot.take().expect("slot is reserved before dequeuing");
         let bytes = request.bytes();
         writer.put(frame_id(number, self.next), &Message::Request(Request::Append(request)));
         self.next = self.next.wrapping_add(1);
@@ -374,7 +371,7 @@ impl Active {
     }
 }
 
-/// After such a reply the leader has to find out anew where the follower's log stands.
+/// Returns whether `reply` ends the stream, because the leader must probe the follower's log again.
 pub(super) fn ends_stream(reply: &AppendReply) -> bool {
     match reply {
         AppendReply::Accepted(_) => false,

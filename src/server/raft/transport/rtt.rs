@@ -1,4 +1,4 @@
-//! The round trip to another member, and how long to wait for a sign of life from it.
+//! Round-trip time (RTT) estimation per peer, and the shared idle timeout.
 
 use std::{
     collections::VecDeque,
@@ -9,20 +9,20 @@ use std::{
     time::Duration,
 };
 
-/// Measurements kept: those of fifteen seconds with etcd's defaults. A disturbance, such as a busy
-/// processor or a large message, is forgotten before it matters.
+/// Number of samples kept: 15 s with etcd's defaults. Spikes, such as from a busy CPU or a large
+/// message, age out before they affect the median.
 const KEPT: usize = 31;
 
-/// Fewest measurements that count: the first are made while processes start.
+/// Minimum samples for an estimate, since the first are taken during process startup.
 const FEWEST: usize = 7;
 
-/// The newest round trips to one member. Clones share them.
+/// A sliding window of RTT samples for one peer. Clones share the window.
 #[derive(Clone, Default)]
 pub(super) struct RoundTrips(Arc<Mutex<VecDeque<Duration>>>);
 
 impl RoundTrips {
     pub(super) fn note(&self, took: Duration) {
-        // What a panic elsewhere leaves behind is a whole list.
+        // Ignore poisoning: the list is always valid.
         let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if newest.len() == KEPT {
             newest.pop_front();
@@ -30,7 +30,7 @@ impl RoundTrips {
         newest.push_back(took);
     }
 
-    /// The median; `None` while there are too few.
+    /// Returns the median, or `None` if there are too few samples.
     pub(super) fn usual(&self) -> Option<Duration> {
         let newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut sorted: Vec<Duration> = newest.iter().copied().collect();
@@ -40,7 +40,7 @@ impl RoundTrips {
     }
 }
 
-/// How long a connection may be silent. Clones share it, and follow every change.
+/// The idle timeout of connections. Updates are visible to all clones.
 #[derive(Clone)]
 pub(super) struct Patience(Arc<AtomicU64>);
 
@@ -76,6 +76,6 @@ mod tests {
         note(KEPT / 2, 900);
         assert_eq!(trips.usual(), Some(Duration::from_millis(20)));
         note(1, 900);
-        assert_eq!(trips.usual(), Some(Duration::from_millis(900)), "the way is another one now");
+        assert_eq!(trips.usual(), Some(Duration::from_millis(900)), "sustained change");
     }
 }

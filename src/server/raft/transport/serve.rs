@@ -1,4 +1,4 @@
-//! Answering a member: one loop per lane, which owns its connection.
+//! Server side of the transport: one loop per lane, each owning its connection.
 
 use std::sync::Arc;
 
@@ -25,14 +25,13 @@ use crate::raft::message::{
 };
 use base::types::MemberId;
 
-/// Chunks received ahead of the disk.
+/// Chunks buffered ahead of disk writes.
 const QUEUED_CHUNKS: usize = 4;
 
-/// How long to read and discard what a sender still has under way after its snapshot failed: a
-/// connection closed before that could lose the reply.
+/// How long to drain in-flight data after a failed snapshot. Closing earlier could lose the reply.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// Serves the connection until it ends; why it ended.
+/// Serves a connection until it closes, and returns the reason.
 pub(super) async fn run(
     hello: &Hello,
     wire: Wire,
@@ -47,7 +46,7 @@ pub(super) async fn run(
     served.err().unwrap_or(Error::Closed)
 }
 
-/// Handlers run side by side; replies go out as they come.
+/// Serves the control lane. Handlers run concurrently, and replies are sent in completion order.
 async fn urgent(
     from: MemberId,
     wire: Wire,
@@ -74,7 +73,7 @@ async fn urgent(
                 (_, message) => return Err(Error::Misplaced(message.kind())),
             },
             Some(handled) = handlers.join_next(), if writer.has_room() => {
-                // A panic ends the process, so a handler that did not finish was aborted with us.
+                // A panic exits the process, so a join error means the handler was aborted.
                 let Ok((id, reply)) = handled else { continue };
                 writer.put(id, &Message::Reply(within(terms.payload_bytes_max, reply)));
             }
@@ -83,20 +82,20 @@ async fn urgent(
     }
 }
 
-/// A reply that no frame can carry fails its request, not the connection.
+/// Replaces an oversized reply with an error, so that only the request fails, not the connection.
 fn within(payload_bytes_max: usize, reply: Reply) -> Reply {
     let bytes = reply.bytes();
     if bytes <= payload_bytes_max {
         return reply;
     }
-    Reply::Failed(Failed(format!("the reply has {bytes} bytes, which is too many")))
+    Reply::Failed(Failed(format!("reply of {bytes} bytes is too large")))
 }
 
-/// One stream of requests at a time, answered in order.
+/// Serves the replication lane: one stream at a time, with replies in order.
 async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> Result<(), Error> {
     let Wire { mut reader, mut writer } = wire;
     let (reply_sender, mut replies) = mpsc::channel(WINDOW_MESSAGES);
-    let mut streams = JoinSet::new(); // the current one, and for a moment the one before
+    let mut streams = JoinSet::new(); // the current stream, and briefly the previous one
     let mut current: Option<(u32, mpsc::Sender<AppendRequest>)> = None;
     loop {
         tokio::select! {
@@ -115,7 +114,7 @@ async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> R
                     };
                     if let Err(mpsc::error::TrySendError::Full(_)) = requests.try_send(request) {
                         return Err(Error::Window);
-                    } // a closed one is over, and the other side will know when the replies arrive
+                    } // if the stream is closed, the sender finds out from the replies
                     current = Some((number, requests));
                 }
                 (id, Message::Ping) => writer.put(id, &Message::Pong),
@@ -128,7 +127,7 @@ async fn replication(from: MemberId, wire: Wire, handler: Arc<dyn Handler>) -> R
                 }
             }
             drained = writer.drain(), if writer.has_output() => drained?,
-            Some(_) = streams.join_next() => (), // it has said all it had to say
+            Some(_) = streams.join_next() => (), // reap a finished stream
         }
     }
 }
@@ -156,11 +155,11 @@ async fn answer_stream(
         }
         request = request.wrapping_add(1);
     };
-    // Fails when the connection is over, and then no member is there to be told.
+    // Fails only if the connection is already closed.
     let _ = replies.send((frame_id(number, request), Reply::Failed(failed))).await;
 }
 
-/// One snapshot, then the end. The sender hears regularly that this member is there.
+/// Receives one snapshot and closes the connection. Sends periodic keepalives meanwhile.
 async fn snapshot(
     from: MemberId,
     wire: Wire,
@@ -182,7 +181,7 @@ async fn snapshot(
     let (held, told) = oneshot::channel();
     let beat = async {
         if name != 0 {
-            // A handler that fails before this tells nothing; the reply says so.
+            // If the handler fails first, send empty progress; the reply carries the error.
             let held = told.await.unwrap_or_default();
             writer.put(0, &Message::Snapshot(SnapshotPart::Held(held)));
         }
@@ -198,12 +197,12 @@ async fn snapshot(
     let arriving = Arriving { start, name, held, chunks: ReceiverStream::new(chunks) };
     let reply = tokio::select! {
         reply = handler.snapshot(from, arriving) => reply,
-        () = receive => return Err(Error::Closed), // `receive` never ends
+        () = receive => return Err(Error::Closed), // `receive` never completes
         error = beat => return Err(error.into()),
     };
     if fell_silent {
-        // A failure would tell the sender, if it is still there, that this member can't take the
-        // snapshot. A closed connection tells it to go on where it was.
+        // Close without replying. An error reply would make the sender discard the snapshot,
+        // whereas a closed connection makes it resume.
         return Err(Error::Silent);
     }
     let reply = reply.map_or_else(Reply::Failed, Reply::Snapshot);
@@ -214,8 +213,8 @@ async fn snapshot(
     Ok(())
 }
 
-/// Passes chunks on until the end, which it checks, or until the handler wants no more. Returns
-/// whether the handler had to be told that the sender fell silent.
+/// Forwards chunks to the handler until the end marker, which it verifies, or until the handler
+/// stops reading. Returns whether a sender timeout was reported to the handler.
 async fn receive(
     reader: &mut Reader,
     silence: &mut Interval,
@@ -242,12 +241,12 @@ async fn receive(
             SnapshotPart::End(end) if end == found => return false,
             SnapshotPart::End(_) => break SnapshotError::Incomplete,
             SnapshotPart::Start(_) | SnapshotPart::Held(_) => {
-                break SnapshotError::Interrupted("it starts twice".to_owned());
+                break SnapshotError::Interrupted("duplicate snapshot start".to_owned());
             }
         }
     };
     let fell_silent = error == SnapshotError::TimedOut;
-    // The handler may be gone, for a reason of its own.
+    // The handler may already have failed for another reason.
     chunks.send(Err(error)).await.is_ok() && fell_silent
 }
 
@@ -272,7 +271,7 @@ mod tests {
         (wire(near), wire(far))
     }
 
-    /// Takes in snapshots, and is asked for nothing else.
+    /// A handler that only accepts snapshots.
     struct Taker;
 
     impl Handler for Taker {
@@ -312,7 +311,7 @@ mod tests {
         }
     }
 
-    /// It may only have stood still, or not be heard while it hears.
+    /// The sender may only have been paused, or be behind a one-way partition.
     #[tokio::test(start_paused = true)]
     async fn a_sender_that_fell_silent_is_not_told_that_its_snapshot_failed() {
         let (near, mut far) = wires();

@@ -1,4 +1,4 @@
-//! What alarms forbid, command by command.
+//! Tests of alarm enforcement for each command.
 
 use super::*;
 use crate::{
@@ -44,7 +44,7 @@ impl Machine {
         }
     }
 
-    /// Checks that each operation is refused in this way, or not at all.
+    /// Asserts that each operation gets the `expected` alarm rejection, if any.
     #[track_caller]
     fn check(&mut self, operations: &[Operation], expected: Option<Rejection>) {
         for operation in operations {
@@ -82,7 +82,7 @@ fn delete(key: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }
 }
 
-/// The transaction as an API server sends it.
+/// Builds the compaction transaction of a Kubernetes API server.
 fn kubernetes_compaction() -> TxnRequest {
     let compare = Compare {
         key: COMPACTION_KEY.into(),

@@ -1,8 +1,8 @@
-//! A snapshot of the source, taken over in parts.
+//! Applies a snapshot of the source cluster in parts.
 //!
-//! Its rows are stored behind the newest revision, where no reader looks, and become visible all at
-//! once. So a standby that has missed revisions serves what it has until it has everything, and an
-//! attempt that was interrupted leaves rows that the next one can build on.
+//! Rows are written above the current revision, where readers cannot see them, and become visible
+//! atomically. A standby that missed revisions therefore serves its old state until the copy is
+//! complete, and a new attempt can reuse the rows of an interrupted one.
 
 use prost::Message;
 
@@ -37,7 +37,7 @@ pub(super) fn part(part: &CopyPart, state: State<'_, '_>) -> Result<Effects, Fai
         return Err(Refused::OutOfTurn.into());
     }
     let rows: Option<Vec<_>> = part.rows.iter().map(read).collect();
-    for (stored, kv) in rows.ok_or(Rejection::Malformed("a row of a snapshot"))? {
+    for (stored, kv) in rows.ok_or(Rejection::Malformed("invalid snapshot row"))? {
         let before = mvcc::live(batch, &kv.key, stored.at.main)?;
         if let Some(lease) = before.and_then(|before| before.lease) {
             lease::table::detach(batch, lease, &kv.key);
@@ -69,7 +69,7 @@ pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, Failur
         .filter(|revision| *revision >= head.revision)
         .filter(|revision| revision.get() >= copy.newest.max(copy.floor))
         .ok_or(Refused::OutOfTurn)?;
-    let all = end.users.as_ref().ok_or(Rejection::Malformed("a copy without its users"))?;
+    let all = end.users.as_ref().ok_or(Rejection::Malformed("copy has no users"))?;
     *head = Head { revision, floor: head.floor.max(Revision::from_wire(copy.floor)) };
     head.put(batch);
     batch.forget_counts(revision);
@@ -81,13 +81,14 @@ pub(super) fn end(end: &CopyEnd, state: State<'_, '_>) -> Result<Effects, Failur
     Ok(Effects { reply: Reply::Copied, connections_changed: true, ..users(all, batch, rules)? })
 }
 
-/// The copy is gone once no row of it is left. Keys are attached as they are at the head again.
+/// Deletes up to `rows` rows of an unfinished copy, and restores their lease attachments as of the
+/// head. Clears the copy state once no rows remain.
 pub(super) fn discard(rows: u32, state: State<'_, '_>) -> Result<Effects, Failure> {
     discard_rows(rows, state.batch, *state.head, state.standby)?;
     Ok(Effects::done())
 }
 
-/// Removes an unfinished copy from a store that no member uses.
+/// Removes an unfinished copy from an offline store.
 pub fn discard_copy(storage: &Storage) -> Result<(), mvcc::Error> {
     const ROWS: u32 = 5000;
     let mut standby = migration::standby(&storage.snapshot())?;

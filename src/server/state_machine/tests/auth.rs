@@ -1,4 +1,4 @@
-//! Authentication, command by command: the contents of the tables, and how callers are checked.
+//! Tests of auth commands: table contents and permission checks.
 
 mod leases;
 
@@ -97,7 +97,7 @@ fn denied<T>(rejection: Rejection) -> Result<T, state_machine::Rejection> {
 }
 
 impl Machine {
-    /// Applies a command in the name of a user that has just authenticated.
+    /// Applies a command as `user`, at the current auth revision.
     fn apply_as(&mut self, user: &str, operation: Operation) -> Applied {
         let auth_revision = self.view().auth().unwrap().revision;
         self.apply_at(user, auth_revision, operation)
@@ -125,7 +125,7 @@ impl Machine {
         assert_eq!(self.view().auth().unwrap(), before);
     }
 
-    /// Checks whether a user may do this.
+    /// Asserts the result of applying `operation` as `user`.
     #[track_caller]
     fn check_as(&mut self, user: &str, operation: Operation, expected: Result<(), Rejection>) {
         let text = format!("{user}: {operation:?}");
@@ -141,7 +141,8 @@ impl Machine {
     }
 }
 
-/// A store with root, and a user that may read and write a to c, read c, and write w.
+/// Returns a store with auth enabled, root, and a user `u` with read-write access to `[a, c)`, read
+/// access to `c` and write access to `w`.
 fn guarded() -> Machine {
     let mut machine = Machine::new();
     machine.all([
@@ -228,7 +229,7 @@ fn root_cannot_be_locked_out() {
     machine.all([disable(), delete_role("root"), delete_user("root")]);
 }
 
-/// The rows are what etcd has in its buckets, byte for byte.
+/// Rows must be byte-identical to those in etcd's buckets.
 #[test]
 fn tables_hold_etcds_own_messages() {
     let mut machine = guarded();
@@ -339,7 +340,7 @@ fn a_lease_is_of_those_who_may_write_its_keys() {
         assert_eq!(machine.apply_at("", 0, operation).reply, denied(Rejection::UserEmpty));
     }
     let by_member = Command { by_member: true, operation: Some(revoke(7)), ..Command::default() };
-    assert!(machine.entry(Payload::Command(by_member)).reply.is_ok(), "it has run out");
+    assert!(machine.entry(Payload::Command(by_member)).reply.is_ok(), "expiry is exempt");
 }
 
 #[test]
@@ -397,7 +398,7 @@ fn whose_tokens_are_void_is_told() {
     assert_eq!(told(&mut machine, enable()), [Change::Enabled]);
 }
 
-/// Commands of one batch see the rules as the previous ones have left them.
+/// Each command sees the auth changes of earlier commands in its batch.
 #[test]
 fn rules_move_along_within_a_batch() {
     let mut one = guarded();
@@ -440,7 +441,7 @@ fn the_rules_in_force_are_those_of_the_view() {
     assert_eq!(rules(&enabled), state(true, 3));
     assert_eq!(rules(&machine.view()), state(true, 4));
     assert_eq!(in_force.now(&storage).unwrap().state().revision, 4);
-    // While the rules change they are not kept in memory, but read from the store.
+    // While the cache is invalidated, the rules are read from the store.
     in_force.withdraw();
     assert_eq!(rules(&enabled), state(true, 3));
     assert_eq!(in_force.now(&storage).unwrap().state().revision, 4);

@@ -1,4 +1,4 @@
-//! Storage limits, beside a model that applies each write to a copy and then counts.
+//! Checks prefix quotas against a model that applies each write to a copy and recounts.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use base::{
 
 const KEYS: [&str; 8] = ["a", "k/1", "k/2", "k/3", "k/n/1", "k/n/2", "k/n/3", "z"];
 
-/// The size of each key with its value, and its lease.
+/// Maps each key to its size (key plus value) and its lease.
 type Model = BTreeMap<&'static str, (u64, i64)>;
 
 fn nested_limits() -> Vec<Limit> {
@@ -65,7 +65,8 @@ fn fits(before: &Model, after: &Model, limit: &Limit) -> bool {
     after.keys <= limit.keys && (bytes == 0 || after.bytes <= bytes.max(before.bytes))
 }
 
-/// Changes `model`. The branch that is not taken would exceed every limit.
+/// Generates a transaction and applies it to `model`. The branch not taken would exceed every
+/// quota.
 fn random_txn(random: &mut StdRng, model: &mut Model) -> TxnRequest {
     let mut requests = Vec::new();
     for (key, next) in KEYS.into_iter().zip(KEYS[1..].iter().chain(&["zz"])) {

@@ -1,4 +1,4 @@
-//! A cluster that continues without the majority that it has lost.
+//! Tests of forced recovery after quorum loss.
 
 use super::{Compacted, Machine, Rejection, Reply, put, regions::founded, revision};
 use base::{
@@ -11,7 +11,7 @@ use base::{
     types::{ClusterId, MemberId},
 };
 
-/// Member 2 continues alone.
+/// Builds a forced recovery with member 2 as the survivor.
 fn recover(cluster_id: u64, revision: i64) -> Operation {
     let member = Some(Member { id: 2, ..Member::default() });
     let recovery = Some(Recovery { cluster_id, revision });
@@ -33,16 +33,16 @@ fn it_is_another_one_and_its_revisions_begin_where_nobody_has_been() {
         (Some(ClusterId(9)), vec![ClusterId(7)], 1)
     );
     assert!(members.removed.iter().all(|row| row.member.id != 2));
-    // The data is still there, but its history can't be read.
+    // The data survives, but its history is compacted.
     assert_eq!(machine.get("a").unwrap().mod_revision, 3);
     let earlier = RangeRequest { key: "a".into(), revision: 999, ..RangeRequest::default() };
     assert!(machine.view().keys().range(&earlier).is_err());
 
-    // Interrupted and repeated.
+    // Retrying an interrupted recovery is a no-op.
     let applied = machine.apply(recover(9, 1000));
     assert_eq!((applied.reply, applied.revision), (Ok(Reply::Done), revision(1000)));
     assert_eq!(machine.put("a", "3", 0).revision, revision(1001));
-    // A second recovery; a revision never goes back.
+    // A second recovery never lowers the revision.
     let applied = machine.apply(recover(11, 1000));
     assert_eq!(applied.reply, compacted(Some(revision(1000)), 1001));
     let members = machine.view().members().unwrap();
@@ -75,7 +75,7 @@ fn its_leader_is_where_the_account_wants_it() {
 fn a_recovery_that_says_nothing_is_refused() {
     let mut machine = Machine::new();
     machine.apply(Operation::Put(put("a", "1", 0)));
-    let refused = Rejection::Malformed("a recovery without an id or a revision");
+    let refused = Rejection::Malformed("recovery has no id or revision");
     machine.refused(recover(0, 1000), refused.clone());
     machine.refused(recover(9, 0), refused);
 }

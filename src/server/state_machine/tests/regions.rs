@@ -1,4 +1,4 @@
-//! The members' regions, and the account of regions.
+//! Tests of member labels and the region policy.
 
 use super::Machine;
 use crate::{
@@ -61,7 +61,7 @@ fn a_member_says_where_it_stands_until_it_says_otherwise_or_is_removed() {
     assert!(machine.view().members().unwrap().labels.is_empty());
 }
 
-/// A cluster with members in these regions.
+/// Bootstraps a cluster with one member in each of `regions`.
 pub(super) fn founded(regions: &[&str]) -> Machine {
     let mut machine = Machine::new();
     machine.apply(bootstrap(1..=regions.len() as u64));
@@ -112,7 +112,7 @@ fn an_account_has_regions_where_members_stand_as_long_as_it_names_new_ones() {
     refuses(&mut machine, &account(&["eastus", "mars"]), mars);
     let first = account(&["eastus", "westus", "japaneast"]);
     takes(&mut machine, &first);
-    // If a region has lost its member, an account that already named it may still do so.
+    // A region already in the policy may stay after losing its last member.
     machine.apply(Operation::MemberRemove(MemberRemoveRequest { id: 1 }));
     let moved = first.with_write_region("westus").unwrap();
     takes(&mut machine, &moved);
@@ -137,7 +137,7 @@ fn a_witness_makes_a_third_region_and_never_the_write_region() {
 fn an_account_that_makes_no_sense_is_refused() {
     let mut machine = founded(&["eastus", "westus", "japaneast"]);
     let none = Operation::AccountSet(AccountSet { account: None });
-    machine.refused(none, Rejection::Malformed("an account without content"));
+    machine.refused(none, Rejection::Malformed("region policy is missing"));
     let mut twice = account(&["eastus", "westus"]).to_wire();
     twice.locations[1].failover_priority = 0;
     let twice = Operation::AccountSet(AccountSet { account: Some(twice) });

@@ -1,4 +1,4 @@
-//! A standby's stages, and what it takes over in each.
+//! Tests of migration stages, and of what a standby mirrors in each.
 
 use super::*;
 use crate::{
@@ -43,7 +43,7 @@ impl Machine {
         self.apply(Operation::StageSet(set)).reply
     }
 
-    /// Copies the source's snapshot, or no more than so many parts of it.
+    /// Copies the source's snapshot, stopping after at most `limit` parts.
     fn copy(&mut self, source: &Machine, most: usize) {
         let file = tempfile::tempfile().unwrap();
         let received = Received::open(
@@ -70,7 +70,7 @@ impl Machine {
         }
     }
 
-    /// Two of them fill a part.
+    /// Puts a value large enough that two fill a snapshot part.
     fn put_large(&mut self, key: &'static str, lease: i64) {
         let value = vec![b'v'; 600_000].into();
         self.apply(Operation::Put(PutRequest { value, ..put(key, "", lease) })).reply.unwrap();
@@ -86,7 +86,7 @@ impl Machine {
         compaction::finish(&self.storage).unwrap();
     }
 
-    /// All that clients can see.
+    /// Formats all client-visible state.
     fn shown(&self) -> String {
         let (view, key) = (self.view(), Bytes::from("\0"));
         let all = RangeRequest {
@@ -172,7 +172,7 @@ fn one_side_takes_writes_and_sides_change_only_at_the_same_revision() {
     assert_eq!(standby.apply(Operation::Mirror(late)).reply, refusal(Refused::Changed));
 }
 
-/// A standby, and its source with keys that have come, changed and gone since.
+/// Returns a source and a lagging standby: keys were created, updated and deleted after the copy.
 fn left_behind() -> (Machine, Machine) {
     let mut source = Machine::new();
     for id in [1, 2] {

@@ -1,4 +1,4 @@
-//! From format 1 to format 2 and back, with a crash at any moment.
+//! Tests conversion between storage formats 1 and 2, including a crash at every step.
 
 use std::{fs, path::Path};
 
@@ -19,7 +19,8 @@ fn current(place: &Path) -> String {
     fs::read_to_string(place.join("CURRENT")).unwrap()
 }
 
-/// A closed store with rows before, in and after the table of revisions; and their checksum.
+/// Creates and closes a store with rows before, in and after the revisions table. Returns its
+/// directory and checksum.
 fn stored(format: Format) -> (TempDir, u32) {
     let place = TempDir::new().unwrap();
     let storage = open_as(place.path(), format);
@@ -36,15 +37,15 @@ fn a_converted_store_has_the_same_rows_as_one_that_never_was() {
     let ((converted, _), (kept, _)) = (stored(Format::One), stored(Format::One));
     let (two, one) = (open(converted.path()), open_as(kept.path(), Format::One));
     assert_eq!(current(converted.path()), "state-1 format 2\n");
-    assert_eq!(current(kept.path()), "state-1\n", "as release 0.1.0 reads it");
-    // Old rows are replaced, and new ones follow them.
+    assert_eq!(current(kept.path()), "state-1\n", "must stay readable by release 0.1.0");
+    // Overwrite the existing rows and append new ones.
     [&two, &one].into_iter().for_each(|storage| fill(storage, 2, 20, "new"));
     drop(two);
     let two = open(converted.path());
     assert_eq!((format_of(&two), format_of(&one)), (Format::Two, Format::One));
     assert_eq!((rows(&two).len(), rows(&two)), (20, rows(&one)));
     let sent = |storage: &Storage| storage.snapshot().export().collect::<Vec<_>>();
-    assert_eq!(sent(&two), sent(&one), "a member of either format takes the other's snapshot");
+    assert_eq!(sent(&two), sent(&one), "snapshots must not depend on the format");
 }
 
 #[test]
@@ -81,7 +82,7 @@ fn whichever_file_a_copy_lacks_both_families_open_at_one_moment() {
     let place = TempDir::new().unwrap();
     let storage = open(place.path());
     storage.let_compact(false).unwrap();
-    // The third flush has nothing for the family of revisions.
+    // The third flush writes nothing to the revisions column family.
     let rows_at = [0, 10, 20, 20, 40];
     for (index, written) in (1..).zip([10, 20, 0, 40]) {
         fill(&storage, index, written, "row");

@@ -1,4 +1,4 @@
-//! Removed rows that are still on disk: searches for other rows must not step over them.
+//! Tests that seeks do not iterate over RocksDB tombstones outside their range.
 
 use rocksdb::{PerfMetric, WaitForCompactOptions};
 
@@ -12,10 +12,10 @@ use crate::{
 };
 use base::types::{LeaseId, Revision};
 
-/// More removed rows than a search steps over before it gives up.
+/// More tombstones than a seek skips before it aborts.
 const REMOVED: usize = 1000;
 
-/// How many removed rows RocksDB steps over during `work`.
+/// Returns the number of tombstones that RocksDB skips during `work`.
 pub(crate) fn passed_over(work: impl FnOnce()) -> u64 {
     super::counted(PerfMetric::InternalDeleteSkippedCount, work)
 }
@@ -35,7 +35,7 @@ fn change(storage: &Storage, change: impl FnOnce(&mut Batch<'_>)) {
     batch.write().unwrap();
 }
 
-/// A store that had a version of this many keys, all of which were removed.
+/// Returns a store in which `keys` version rows were written, flushed and then deleted.
 fn emptied(keys: usize) -> Storage {
     let storage = Storage::open(Place::Memory).unwrap();
     change(&storage, |batch| {
@@ -48,7 +48,7 @@ fn emptied(keys: usize) -> Storage {
     storage
 }
 
-/// Searches for some of the removed rows, each of which is followed by many others.
+/// Seeks to several deleted rows, each followed by many more tombstones.
 #[track_caller]
 fn check(rows: &dyn Rows, passed_over_at_most: u64) {
     for number in [0, 1, REMOVED / 2] {
@@ -114,8 +114,7 @@ fn heaps_of_removed_rows_are_soon_gone_from_the_files() {
         })
     };
     assert_eq!(walk(), REMOVED_HEAP as u64);
-    // The first write afterwards notices that the memtable must be flushed, and the second one
-    // triggers it.
+    // The first write marks the memtable for flushing; the second triggers the flush.
     for _ in 0..2 {
         change(&storage, |batch| batch.put(Table::Leases, b"any", "row"));
     }

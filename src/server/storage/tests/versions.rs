@@ -1,5 +1,5 @@
-//! Searches for rows, compared with a map: through a batch, in memory, in files of several levels
-//! and after reopening.
+//! Checks row lookups against a `BTreeMap` model: through a batch, in the memtable, in SSTs on
+//! several levels and after reopening.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,7 @@ use crate::storage::{
 };
 use base::types::Revision;
 
-/// Keys that are prefixes of each other, that are adjacent, and that contain the bytes that are
-/// escaped.
+/// Keys that are prefixes of each other, are adjacent, or contain bytes that need escaping.
 const KEYS: [&[u8]; 12] = [
     b"",
     b"\0",
@@ -36,7 +35,7 @@ const REVISIONS: i64 = 6;
 /// Rows of all tables by table and key.
 type Model = BTreeMap<(u8, Vec<u8>), Bytes>;
 
-/// A row that is put, or removed.
+/// A row put or delete.
 #[derive(Clone, Debug)]
 struct Change {
     table: Table,
@@ -48,7 +47,7 @@ struct Change {
 enum Afterwards {
     GoOn,
     Flush,
-    /// Moves everything to the last level.
+    /// Compacts everything into the bottommost level.
     Compact,
     Reopen,
 }
@@ -86,7 +85,7 @@ fn step() -> impl Strategy<Value = (Vec<Change>, Afterwards)> {
     (prop::collection::vec(change(), 0..8), afterwards)
 }
 
-/// Checks newest versions, rows by key and rows in order against the model.
+/// Checks latest-version lookups, point lookups and scans against the model.
 fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
     let table = |table: Table| {
         let of_it = model.range((table as u8, Vec::new())..(table as u8 + 1, Vec::new()));
@@ -94,7 +93,7 @@ fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
     };
     let versions = table(Table::Versions);
     for key in KEYS {
-        // Upwards and downwards: the result of one search may answer the next.
+        // Ascending and descending, since a lookup may be served from the previous result.
         for at in (1..=REVISIONS).chain((1..=REVISIONS).rev()) {
             let expected = (1..=at).rev().find_map(|main| {
                 let row = model.get(&(Table::Versions as u8, version_key(key, main)))?;
@@ -124,7 +123,7 @@ fn check(rows: &dyn Rows, model: &Model) -> Result<(), TestCaseError> {
     }
     for neighbours in [Neighbours::None, Neighbours::Follow, Neighbours::Precede] {
         let mut lookups = rows.lookups(Table::Revisions, Caching::Fill);
-        // Forwards and backwards, so that the guess is right for some and wrong for others.
+        // Both directions, so that the locality hint is sometimes right and sometimes wrong.
         for key in KEYS.iter().chain(KEYS.iter().rev()) {
             let expected = model.get(&(Table::Revisions as u8, key.to_vec())).cloned();
             prop_assert_eq!(&lookups.get(key, neighbours).unwrap(), &expected);
@@ -150,7 +149,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..12),
     ) {
         let place = TempDir::new().unwrap();
-        // It is converted when it is opened again, with whatever it holds by then.
+        // The first reopen converts the store, with all rows written so far.
         let mut storage = Storage::open_as(Place::Directory(place.path()), Format::One).unwrap();
         let mut model = Model::new();
         check(&storage.snapshot(), &model)?;

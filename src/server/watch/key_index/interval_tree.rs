@@ -1,8 +1,8 @@
-//! Ranges with an end, in a tree that finds those that contain a given point.
+//! An interval tree over bounded ranges, for point (stabbing) queries.
 
 use std::{borrow::Borrow, cmp::Ordering, mem};
 
-/// A range that excludes its end, and the id that it belongs to.
+/// A half-open interval and its id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Span<Point, Id> {
     pub(super) start: Point,
@@ -12,11 +12,10 @@ pub(super) struct Span<Point, Id> {
 
 /// A set of spans.
 ///
-/// It is an AVL tree, sorted by start, and each node knows how far the spans below it reach. A
-/// search skips the spans that start after the point and the branches that do not reach it: every
-/// branch that it takes leads to a match, except for one path down. So each match costs at most the
-/// height of the tree, plus that height once more. A change costs the height, which grows with the
-/// logarithm of the number of spans and limits the recursion depth of the functions below.
+/// An AVL tree ordered by start, where each node stores the maximum end in its subtree. A query
+/// prunes spans that start after the point and subtrees that end at or before it. Apart from one
+/// root-to-leaf path, every subtree visited contains a match, so k matches cost O((k + 1) log n).
+/// An update costs O(log n). The height also bounds the recursion depth of the functions below.
 #[derive(Debug)]
 pub(super) struct Spans<Point, Id> {
     root: Branch<Point, Id>,
@@ -24,16 +23,16 @@ pub(super) struct Spans<Point, Id> {
 
 type Branch<Point, Id> = Option<Box<Node<Point, Id>>>;
 
-/// The branch of spans that sort before a node, and of those that sort after it.
+/// Indexes into `Node::children`.
 const BEFORE: usize = 0;
 const AFTER: usize = 1;
 
 #[derive(Debug)]
 struct Node<Point, Id> {
     span: Span<Point, Id>,
-    /// The largest end in this node and below.
+    /// The maximum end in this subtree.
     reach: Point,
-    /// Nodes on the longest path down, including this one.
+    /// Height of this subtree; 1 for a leaf.
     height: u8,
     branches: [Branch<Point, Id>; 2],
 }
@@ -55,7 +54,7 @@ impl<Point: Clone + Ord, Id: Copy + Ord> Spans<Point, Id> {
         remove(&mut self.root, span);
     }
 
-    /// Calls `found` for each span that contains the point.
+    /// Calls `visit` for each span that contains `point`.
     pub(super) fn each_match<Q>(&self, point: &Q, found: &mut impl FnMut(Id))
     where
         Point: Borrow<Q>,
@@ -133,8 +132,8 @@ where
     }
 }
 
-/// Restores the balance after one span was added or removed below: the heights of the branches
-/// differ by at most two before, and by at most one afterwards.
+/// Rebalances `node` after one insertion or removal below it. The heights of its children differ by
+/// at most 2 before, and by at most 1 after.
 fn balance<Point: Clone + Ord, Id>(node: &mut Box<Node<Point, Id>>) {
     for (high, low) in [(BEFORE, AFTER), (AFTER, BEFORE)] {
         if height(&node.branches[high]) > height(&node.branches[low]) + 1 {
@@ -149,7 +148,7 @@ fn balance<Point: Clone + Ord, Id>(node: &mut Box<Node<Point, Id>>) {
     node.measure();
 }
 
-/// Puts a child in the place of its parent, which moves down on the other side.
+/// Rotates the child on `side` into the position of `node`.
 fn raise<Point: Clone + Ord, Id>(node: &mut Box<Node<Point, Id>>, side: usize) {
     let Some(mut raised) = node.branches[side].take() else { return };
     node.branches[side] = raised.branches[1 - side].take();
@@ -164,7 +163,7 @@ fn height<Point, Id>(branch: &Branch<Point, Id>) -> u8 {
 }
 
 impl<Point: Clone + Ord, Id> Node<Point, Id> {
-    /// Updates the fields that follow from the branches.
+    /// Recomputes `height` and `max_end` from the children.
     fn measure(&mut self) {
         let [before, after] = &self.branches;
         self.height = 1 + height(before).max(height(after));
@@ -206,11 +205,11 @@ mod tests {
         Span { start: Counted(start), end: Counted(end), id }
     }
 
-    /// Returns the height, after checking what each node says about those below.
+    /// Checks the invariants of a subtree and returns its height.
     fn check_node(branch: &Branch<Counted, u8>) -> u8 {
         let Some(node) = branch else { return 0 };
         let heights = node.branches.each_ref().map(check_node);
-        assert!(heights[BEFORE].abs_diff(heights[AFTER]) < 2, "one side is too high: {node:?}");
+        assert!(heights[BEFORE].abs_diff(heights[AFTER]) < 2, "unbalanced: {node:?}");
         assert_eq!(node.height, 1 + heights[BEFORE].max(heights[AFTER]));
         let below = node.branches.iter().flatten().map(|node| node.reach.0);
         assert_eq!(node.reach.0, below.fold(node.span.end.0, u32::max));
@@ -271,6 +270,6 @@ mod tests {
             assert_eq!(found, [0, 1]);
         }
         check(&mut || spans.remove(&wide));
-        check(&mut || spans.each_match(&Counted(NARROW), &mut |id| panic!("{id} ends before")));
+        check(&mut || spans.each_match(&Counted(NARROW), &mut |id| panic!("{id} matched")));
     }
 }

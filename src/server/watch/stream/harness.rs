@@ -1,4 +1,4 @@
-//! A stream that tests feed by hand, and responses as readable lines.
+//! Test harness that drives a stream manually and formats its responses as text.
 
 use super::*;
 use crate::watch::{Bounds, WatchHub, feed::FeedBounds, memory::Memory};
@@ -11,9 +11,9 @@ pub(super) const BOUNDS: Bounds = Bounds {
     reads: 1,
 };
 
-/// A stream over a key space of its own. Each response is written as one line: `watch_id @revision
-/// what`, with events as `+key=value/mod` and `-key/mod`, followed by the previous value as `(was
-/// value)`.
+/// A stream over its own in-memory store. Each response is formatted as `watch_id @revision
+/// details`. Events appear as `+key=value/mod` or `-key/mod`, followed by any previous value as
+/// `(was value)`.
 pub(super) struct Bench {
     pub(super) memory: Memory,
     pub(super) hub: WatchHub,
@@ -44,7 +44,7 @@ impl Bench {
         self.hub.publish(self.memory.write(operations).into_iter().collect());
     }
 
-    /// A write that arrives by a snapshot.
+    /// Simulates a write that arrives through a snapshot install.
     pub(super) fn install(&self, key: &str, value: &str) {
         let batch = self.memory.write(&[(key, Some(value))]).unwrap();
         self.hub.reset(batch.revision);
@@ -69,7 +69,7 @@ impl Bench {
         self.stream.request(WatchRequest { request_union: Some(request) });
     }
 
-    /// Delivers what has been published, without reading the history.
+    /// Delivers the published revisions without reading the history.
     pub(super) fn advance(&mut self) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         loop {

@@ -1,5 +1,6 @@
-//! Random histories, watchers and readers: every watcher gets the events that a list of all events
-//! predicts, each exactly once and in order, and is never told that it has more than it was sent.
+//! Model-based test with random writes, watchers and clients. Every watcher must receive exactly
+//! the events that the model predicts, once and in order, and progress notifications must never run
+//! ahead of delivery.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,17 +19,17 @@ enum Action {
     Write(Vec<(usize, bool)>),
     /// Publishes everything that was applied.
     Publish,
-    /// What was applied arrives by a snapshot.
+    /// Delivers the unpublished writes through a snapshot install.
     Install,
-    /// Compacts this far of the way from the old floor to the newest revision, in eighths.
+    /// Advances the compact revision towards the current revision by this many eighths.
     Compact(i64),
     Create(usize, Wish),
     Cancel(usize, i64),
     AskForProgress(usize),
     Tick(usize),
-    /// The client takes up to this many responses.
+    /// The client receives up to this many responses.
     Receive(usize, usize),
-    /// Begins a read of the history, or ends the one under way.
+    /// Starts a history read, or completes the one in flight.
     Read(usize),
 }
 
@@ -46,7 +47,7 @@ struct Wish {
 #[derive(Clone, Debug)]
 enum Start {
     Now,
-    /// This many revisions from the newest: past, present or future.
+    /// Signed offset from the current revision.
     At(i64),
 }
 
@@ -102,7 +103,7 @@ fn bounds() -> impl Strategy<Value = Bounds> {
     })
 }
 
-/// The server's side, with everything under way on it.
+/// Server-side state, including in-flight work.
 struct Server {
     memory: Memory,
     hub: WatchHub,
@@ -114,18 +115,18 @@ struct Server {
 struct Line {
     stream: Stream,
     client: Client,
-    /// An unfinished read of the history.
+    /// The history read in flight.
     under_way: Option<(Read, Chunk)>,
 }
 
-/// What a client was promised, and what it received.
+/// Client-side model of expected and received responses.
 #[derive(Default)]
 struct Client {
     wishes: VecDeque<(WatchCreateRequest, Wish)>,
     watchers: HashMap<i64, Promise>,
     /// Watchers canceled by a compaction, and not yet by the client.
     compacted: HashSet<i64>,
-    /// Revisions that one response may have.
+    /// Maximum revisions per response.
     revisions_max: usize,
 }
 
@@ -133,9 +134,9 @@ struct Promise {
     wish: Wish,
     range: KeyRange,
     start: Revision,
-    /// How many of its events the watcher has received.
+    /// Number of events received.
     received: usize,
-    /// As far as the client was told, everything below this has been sent.
+    /// The responses so far guarantee that all events below this revision were sent.
     complete_below: Revision,
     /// A fragment has arrived, and the rest must follow.
     due: bool,
@@ -224,7 +225,7 @@ impl Server {
         }
     }
 
-    /// The client takes one response, if there is one.
+    /// Passes the next response, if any, to the client.
     fn receive(&mut self, at: usize) -> Option<WatchResponse> {
         let Line { stream, client, .. } = &mut self.streams[at];
         loop {
@@ -251,7 +252,7 @@ impl Server {
                 }
                 self.read(at);
                 rounds += 1;
-                assert!(rounds < 10_000, "it comes to an end");
+                assert!(rounds < 10_000, "stream does not settle");
             }
             self.streams[at].client.check_complete(&self.memory);
             self.ask_for_progress(at);
@@ -260,7 +261,7 @@ impl Server {
             let client = &self.streams[at].client;
             let all_began = client.watchers.values().all(|promise| promise.may_hear_of(head));
             if all_began && !client.watchers.is_empty() && client.compacted.is_empty() {
-                let answer = answer.expect("an answer to the request for progress");
+                let answer = answer.expect("progress response");
                 assert_eq!((answer.watch_id, header(&answer)), (NO_WATCHER, head));
             } else {
                 assert_eq!(answer, None);
@@ -278,13 +279,13 @@ impl Client {
         }
         if response.canceled {
             if self.compacted.remove(&response.watch_id) {
-                return assert_eq!(response.compact_revision, 0, "it is said once");
+                return assert_eq!(response.compact_revision, 0, "compacted twice");
             }
-            let promise = self.watchers.remove(&response.watch_id).expect("it was created");
+            let promise = self.watchers.remove(&response.watch_id).expect("known watcher");
             if let Some(floor) = Revision::from_wire(response.compact_revision) {
                 assert_eq!(header_revision, 0);
-                assert!(Some(floor) <= memory.past().floor(), "there was such a compaction");
-                assert!(floor > promise.complete_below, "{floor} has what it waits for");
+                assert!(Some(floor) <= memory.past().floor(), "no such compaction");
+                assert!(floor > promise.complete_below, "spurious cancel at {floor}");
                 self.compacted.insert(response.watch_id);
             }
             return;
@@ -300,12 +301,12 @@ impl Client {
         let revision = |event: &SharedEvent| event.kv.as_ref().unwrap().mod_revision;
         let revisions: HashSet<i64> = response.events.iter().map(revision).collect();
         assert!(revisions.len() <= self.revisions_max, "too many revisions: {response:?}");
-        let promise = self.watchers.get_mut(&response.watch_id).expect("it was created");
+        let promise = self.watchers.get_mut(&response.watch_id).expect("known watcher");
         promise.take_events(memory, response);
     }
 
     fn take_created(&mut self, response: &WatchResponse) {
-        let (create, wish) = self.wishes.pop_front().expect("it was asked for");
+        let (create, wish) = self.wishes.pop_front().expect("pending create request");
         if response.canceled {
             assert_eq!(response.watch_id, NO_WATCHER);
             assert_eq!(response.cancel_reason, refusal::DUPLICATE_ID);
@@ -319,19 +320,19 @@ impl Client {
         let (received, due) = (0, false);
         let promise = Promise { wish, range, start, received, complete_below: start, due };
         assert!(create.watch_id == 0 || create.watch_id == response.watch_id);
-        assert!(self.watchers.insert(response.watch_id, promise).is_none(), "the id was free");
+        assert!(self.watchers.insert(response.watch_id, promise).is_none(), "duplicate id");
     }
 
     fn check_complete(&self, memory: &Memory) {
         for (id, promise) in &self.watchers {
-            assert!(!promise.due, "the rest of a fragment did not come");
-            assert_eq!(promise.received, promise.events(memory).len(), "all events of {id}");
+            assert!(!promise.due, "missing final fragment");
+            assert_eq!(promise.received, promise.events(memory).len(), "events of watcher {id}");
         }
     }
 }
 
 impl Promise {
-    /// All events that the watcher should ever get.
+    /// Returns all events that the watcher should receive.
     fn events(&self, memory: &Memory) -> Vec<(Revision, Event)> {
         let past = memory.past();
         let changes = past.changes.iter().filter(|change| change.revision >= self.start);
@@ -346,16 +347,16 @@ impl Promise {
     fn take_events(&mut self, memory: &Memory, response: &WatchResponse) {
         let expected = self.events(memory);
         let upto = self.received + response.events.len();
-        assert!(upto <= expected.len(), "no more events than there are: {response:?}");
+        assert!(upto <= expected.len(), "unexpected events: {response:?}");
         for ((at, expected), event) in expected[self.received..upto].iter().zip(&response.events) {
             assert_eq!((&event.kv, event.r#type), (&expected.kv, expected.r#type));
             self.check_previous(memory, *at, event);
         }
         let last = expected[upto - 1].0;
         assert!(last <= header(response));
-        assert!(!response.fragment || self.wish.fragment, "fragments were not asked for");
+        assert!(!response.fragment || self.wish.fragment, "unexpected fragment");
         let whole = expected.get(upto).is_none_or(|(next, _)| *next > last);
-        assert!(whole || response.fragment, "a revision is in one response: {response:?}");
+        assert!(whole || response.fragment, "revision was split: {response:?}");
         self.due = response.fragment;
         self.received = upto;
         self.complete_below = if response.fragment { last } else { last.next() };
@@ -385,7 +386,7 @@ impl Promise {
         assert!(!self.due, "progress between fragments");
         assert!(self.may_hear_of(upto), "progress below the start");
         let due = self.events(memory).iter().filter(|(revision, _)| *revision <= upto).count();
-        assert!(due <= self.received, "told of {upto}, {} of {due} events sent", self.received);
+        assert!(due <= self.received, "progress {upto} after {} of {due} events", self.received);
         self.complete_below = self.complete_below.max(upto.next());
     }
 }

@@ -1,4 +1,5 @@
-//! The rules of the protocol, one by one. `src/server/watch/stream/model_tests.rs` combines them.
+//! Tests of individual watch protocol rules. `src/server/watch/stream/model_tests.rs` tests them in
+//! combination.
 
 use super::{
     harness::{BOUNDS, Bench, line},
@@ -64,7 +65,7 @@ fn a_start_below_the_compaction_floor_is_canceled_and_one_at_it_is_not() {
     bench.watch("k", |create| create.start_revision = 4);
     bench.check(&["1 @4 created", "1 @4 -k/4"]);
     assert_eq!(bench.hub.counts().watchers, 1);
-    // The id of a canceled watcher is not free until the client has canceled it, too.
+    // A compacted watcher's id stays reserved until the client also cancels it.
     bench.watch("k", |create| create.watch_id = 5);
     bench.check(&["5 @4 created"]);
     bench.watch("k", |create| (create.watch_id, create.start_revision) = (6, 3));
@@ -84,7 +85,7 @@ fn a_compaction_that_overtakes_a_watcher_cancels_it_and_no_other() {
     bench.watch("quiet", |_| ());
     bench.check(&["0 @1 created", "1 @1 created"]);
     for value in ["a", "b", "c"] {
-        bench.put("k", value); // the third is one too many for the feed
+        bench.put("k", value); // the third overflows the feed
     }
     bench.memory.compact(Revision::from_wire(3).unwrap());
     bench.check(&["0 @0 canceled compacted 3", "1 @0 canceled compacted 3"]);
@@ -270,7 +271,7 @@ fn a_response_from_the_history_has_whole_revisions_and_not_more_than_so_many() {
     ]);
 }
 
-/// A bench whose clients may fall behind by some revisions before the store has to be read.
+/// Returns a harness whose feed is large enough for clients to lag without becoming unsynced.
 fn patient(responses: ResponseBounds) -> Bench {
     let feed = FeedBounds { batches: 100, ..BOUNDS.feed };
     Bench::bounded(Bounds { feed, responses, ..BOUNDS })

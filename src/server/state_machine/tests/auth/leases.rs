@@ -1,4 +1,4 @@
-//! The permission check of a lease's keys: its result, and how much it reads.
+//! Tests the result and the read cost of the permission check on a lease's keys.
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
@@ -11,7 +11,7 @@ use crate::{
 };
 use base::types::KeyRange;
 
-/// Sorted, with keys that are direct neighbours and prefixes of each other.
+/// Sorted. Includes keys that are adjacent or prefixes of each other.
 const KEYS: [&str; 16] =
     ["a", "b", "c", "c\0", "ca", "d", "e", "f", "g", "h", "i", "j", "k", "w", "w\0", "z"];
 
@@ -19,7 +19,7 @@ fn grant(id: i64) -> Operation {
     Operation::LeaseGrant(LeaseGrantRequest { id, ttl: 60 })
 }
 
-/// Whether the user `u` has this access to all keys of the lease.
+/// Returns whether user `u` has `access` to all keys of the lease.
 fn is_permitted(machine: &Machine, lease: i64, access: Access) -> bool {
     let rows = machine.storage.snapshot();
     let rules = Rules::read(&rows).unwrap();
