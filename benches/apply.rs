@@ -1,5 +1,5 @@
-//! Applying committed entries to a store on disk: puts of fresh keys and of keys that exist, and
-//! transactions that compare and swap.
+//! Benchmarks applying committed entries to an on-disk store: puts of new and existing keys, and
+//! compare-and-swap txns.
 
 #[path = "stored/commands.rs"]
 mod commands;
@@ -28,13 +28,13 @@ use crate::{
     cpu_time::CpuTime,
 };
 
-/// Entries that are applied at once.
+/// Entries per apply batch.
 const BATCHES: [u64; 3] = [1, 64, 1024];
 
-/// Keys that exist when the measurement begins.
+/// Number of preloaded keys.
 const KEYS: u64 = 100_000;
 
-/// A store with [`KEYS`] keys, in files and in memory.
+/// Returns a store with [`KEYS`] keys, spread over SST files and the memtable.
 fn filled(place: &TempDir) -> Machine {
     let storage = Storage::open(Place::Directory(place.path())).unwrap();
     let mut machine = Machine::new(StateMachine::open(storage.clone()).unwrap());
@@ -46,7 +46,7 @@ fn place() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-/// Measures batches of each size of the operation that `operation` makes of a running number.
+/// Benchmarks each batch size. `operation` builds the n-th operation.
 fn measure(
     group: &mut BenchmarkGroup<'_, CpuTime>,
     kind: &str,
@@ -57,7 +57,7 @@ fn measure(
     for size in BATCHES {
         group.throughput(Throughput::Elements(size));
         group.bench_function(BenchmarkId::new(kind, size), |bencher| {
-            // Two closures want the machine: one makes the log go on, the other applies it.
+            // Shared by two closures: one generates entries, the other applies them.
             let machine = std::cell::RefCell::new(&mut *machine);
             let entries = || {
                 let numbers = number..number + size;
@@ -73,7 +73,7 @@ fn measure(
     }
 }
 
-/// What Kubernetes writes with: if the key is as I know it, put; else show it.
+/// Builds a Kubernetes-style update: put if the comparison holds, else get.
 fn compare_and_swap(key: u64, version: i64) -> Operation {
     let compare = Compare {
         result: CompareResult::Greater.into(),

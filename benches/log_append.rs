@@ -1,4 +1,4 @@
-//! Appending to the Raft log on a real disk until the entries are durable.
+//! Benchmarks durable Raft log appends on a real disk.
 
 use std::{sync::mpsc, thread};
 
@@ -10,15 +10,15 @@ use bytes::Bytes;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use tempfile::TempDir;
 
-/// Entries that are appended at once.
+/// Entries per append.
 const BATCHES: [u64; 3] = [1, 64, 1024];
 const ENTRY_BYTES: usize = 300;
 
-/// As the server has it.
+/// Same values as the server.
 const SEGMENT_BYTES: u64 = 64 << 20;
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Entries that stay in the log, so that segments are used again as they are in a server.
+/// Entries retained after a purge, so that segments are recycled as in the server.
 const KEPT_ENTRIES: u64 = 100_000;
 
 fn id(index: u64) -> LogId {

@@ -1,4 +1,4 @@
-//! Reading: one key, ranges and counts, as a request does it: each time from a new view.
+//! Benchmarks gets, ranges and counts, opening a new view per read as a request does.
 
 #[path = "stored/commands.rs"]
 mod commands;
@@ -21,13 +21,12 @@ use crate::{
 
 const KEYS: u64 = 100_000;
 
-/// Where the newest versions are.
+/// Location of the latest versions.
 #[derive(Clone, Copy, Debug)]
 enum Newest {
-    /// Most in one file; those of every fifth key in newer files and in memory. So it is after a
-    /// while.
+    /// Steady state: most in one SST file, every fifth key in newer files or the memtable.
     Layered,
-    /// In memory, in the order in which they were written; older ones in a file.
+    /// All in the memtable, in write order, with older versions in an SST file.
     Buffered,
 }
 
@@ -39,7 +38,7 @@ fn filled(place: &TempDir, newest: Newest) -> Storage {
         Newest::Buffered => {
             machine.fill(0..KEYS);
             storage.flush().unwrap();
-            // An odd factor goes through all of them.
+            // A factor coprime to `KEYS` visits every key.
             machine.fill((0..KEYS).map(|key| key * 70_001 % KEYS));
         }
     }
@@ -51,7 +50,7 @@ fn request(first: u64, limit: i64) -> RangeRequest {
     RangeRequest { key: name(first), range_end, limit, ..RangeRequest::default() }
 }
 
-/// The keys from one to behind another, without a limit: nothing behind them is counted.
+/// Builds an unlimited range over `first..end`, so that no further keys are counted.
 fn between(first: u64, end: u64) -> RangeRequest {
     RangeRequest { key: name(first), range_end: name(end), ..RangeRequest::default() }
 }

@@ -1,5 +1,6 @@
-//! The house rules that the compiler does not check: layers, sizes, names, and where clocks,
-//! statuses and the environment may appear. ARCHITECTURE.md gives the reasons.
+//! Source lints that the compiler does not enforce: layering, size limits, file names, and where
+//! clocks, gRPC statuses and environment variables may be used. See ARCHITECTURE.md for the
+//! reasons.
 
 use std::{
     fs,
@@ -11,7 +12,7 @@ mod layers;
 
 use layers::{ALL, FLOORS, LAYERS, LOWER};
 
-/// Modules that every member must run to the same bytes.
+/// Modules that must produce identical state on every member.
 const DETERMINISTIC: &[&str] = &[
     "types",
     "membership",
@@ -23,35 +24,35 @@ const DETERMINISTIC: &[&str] = &[
     "region",
     "state_machine",
 ];
-/// Files of those modules that are the leader's own and so may have a clock.
+/// Leader-only files in those modules, which may read the clock.
 const NOT_REPLICATED: &[&str] = &["src/server/lease/expiry.rs", "src/server/lease/expiry/tests.rs"];
-/// What would make members differ.
+/// Sources of nondeterminism.
 const NONDETERMINISTIC: &[&str] =
     &["Instant::now", "SystemTime", "rand::", "tokio::", "env::", "HashMap", "HashSet"];
 
-/// A word, the only places that may have it, and what to say elsewhere.
+/// Restricted patterns: the pattern, the paths allowed to use it, and the error message.
 const PLACES: &[(&str, &[&str], &str)] = &[
-    ("rocksdb::", &["src/server/storage"], "only `storage` names RocksDB"),
-    // The log filter names its targets, and none of its types.
-    ("openraft::", &["src/server/raft", "src/base/telemetry.rs"], "only `raft` names openraft"),
+    ("rocksdb::", &["src/server/storage"], "only `storage` may use RocksDB"),
+    // The log filter refers to openraft's log targets, not its types.
+    ("openraft::", &["src/server/raft", "src/base/telemetry.rs"], "only `raft` may use openraft"),
     (
         "env::",
         &["src/server/config", "src/base/tool"],
         "only `config` and `tool` read the environment",
     ),
-    ("super::super", &[], "name the module from `crate::`"),
-    ("#[allow(", &[], "`#[expect(..., reason = \"...\")]` says why, and ends with its reason"),
+    ("super::super", &[], "use a `crate::` path"),
+    ("#[allow(", &[], "use `#[expect(..., reason = \"...\")]` instead"),
     (
         ".unwrap()",
         &[],
-        "outside tests, return the error or `expect` with the reason why there is none",
+        "outside tests, return the error or use `expect` with a reason",
     ),
     ("FIXME", &[], "fix it, or open an issue"),
-    ("dbg!", &[], "a leftover"),
-    ("todo!", &[], "a leftover"),
+    ("dbg!", &[], "remove before committing"),
+    ("todo!", &[], "remove before committing"),
 ];
 
-/// Ways to make a gRPC status.
+/// Constructors of a gRPC status.
 const STATUS: &[&str] = &[
     "new",
     "cancelled",
@@ -75,7 +76,7 @@ const STATUS: &[&str] = &[
     "from_error",
 ];
 const STATUS_FILE: &str = "src/server/grpc/status.rs";
-/// `node::Status` is another thing: what a member knows of itself.
+/// `node::Status` is unrelated: it is the member's own status.
 const OTHER_STATUS: &str = "src/server/node";
 
 const BANNED_NAMES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc", "mod"];
@@ -92,22 +93,22 @@ fn the_house_is_tidy() {
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
 }
 
-/// What is wrong with one file, as `path:line: what`.
+/// Returns the violations in one file, formatted as `path:line: message`.
 fn check(path: &Path, text: &str) -> Vec<String> {
     let mut faults = Faults { path: path.to_owned(), text, found: Vec::new() };
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     if BANNED_NAMES.contains(&name.as_ref()) {
-        faults.add(0, format!("`{name}` says nothing; name the file by what it is about"));
+        faults.add(0, format!("`{name}` is too generic; name the file after its subject"));
     }
     if !text.starts_with("//!") {
-        faults.add(0, "a file starts by saying what it is for (`//! ...`)".into());
+        faults.add(0, "missing module doc comment (`//! ...`)".into());
     }
     if text.lines().count() > FILE_LINES_MAX {
-        faults.add(0, format!("over {FILE_LINES_MAX} lines; which two things is it about?"));
+        faults.add(0, format!("over {FILE_LINES_MAX} lines; split the file"));
     }
     check_lines(text, &mut faults);
     check_functions(text, &mut faults);
-    // Tests come last in a file, and may reach anywhere.
+    // Tests come last in a file and are exempt from the remaining rules.
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     if path.starts_with("src") && !is_tests(path) {
         check_layers(code, &mut faults);
@@ -117,7 +118,7 @@ fn check(path: &Path, text: &str) -> Vec<String> {
     faults.found
 }
 
-/// Whether the file is a module for tests only, or a part of one, by how its parent declares it.
+/// Returns whether the file, or one of its ancestors, is declared as a test-only module.
 fn is_tests(path: &Path) -> bool {
     let Some((name, folder)) = path.file_stem().zip(path.parent()) else { return false };
     let name = name.to_string_lossy();
@@ -141,7 +142,7 @@ impl Faults<'_> {
         self.found.push(format!("{}:{line}: {what}", self.path.display()));
     }
 
-    /// The module of its crate that the file is, or is a part of.
+    /// Returns the top-level module that the file belongs to.
     fn module(&self) -> String {
         let first = self.path.components().nth(2).map(|part| part.as_os_str().to_string_lossy());
         first.unwrap_or_default().trim_end_matches(".rs").to_owned()
@@ -151,7 +152,7 @@ impl Faults<'_> {
 fn check_lines(text: &str, faults: &mut Faults<'_>) {
     let mut at = 0;
     for line in text.lines() {
-        // A text that a test expects to the letter is not broken.
+        // String literals are exempt, so that expected messages can stay on one line.
         let is_text = line.contains('"');
         if line.chars().count() > LINE_COLUMNS_MAX && !is_text {
             faults.add(at, format!("over {LINE_COLUMNS_MAX} columns"));
@@ -160,7 +161,7 @@ fn check_lines(text: &str, faults: &mut Faults<'_>) {
     }
 }
 
-/// Counts from the line with `fn` to the brace at its indentation, which is where rustfmt puts it.
+/// Measures each function from `fn` to the closing brace that rustfmt puts at the same indentation.
 fn check_functions(text: &str, faults: &mut Faults<'_>) {
     let lines: Vec<&str> = text.lines().collect();
     let mut at = 0;
@@ -169,7 +170,7 @@ fn check_functions(text: &str, faults: &mut Faults<'_>) {
         if starts_function(line.trim_start()) {
             let end = format!("{indent}}}");
             let length = lines[number..].iter().position(|line| *line == end);
-            // One that ends in `;` or on its own line has no such brace of its own, or a short way.
+            // A declaration without a body has no closing brace of its own.
             let is_declared = lines[number..]
                 .iter()
                 .take_while(|line| !line.ends_with('{'))
@@ -204,7 +205,7 @@ fn check_layers(code: &str, faults: &mut Faults<'_>) {
         return faults.add(0, what);
     };
     for (at, target) in imports(code) {
-        // Only modules have layers; a type that stands in lib.rs itself does not.
+        // Only modules have layers; types defined in lib.rs do not.
         let Some(other) = layer(target) else { continue };
         let allowed = match LAYERS[own].1 {
             ALL => true,
@@ -235,7 +236,7 @@ fn check_floors(code: &str, faults: &mut Faults<'_>) {
     }
 }
 
-/// The module from which a file re-exports a type: that is where the type still belongs.
+/// Returns the module that a re-exported type comes from, which determines its layer.
 fn exporter<'a>(code: &'a str, name: &str) -> Option<&'a str> {
     let mut exports = code.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next());
     let has_it = |path: &&str| path.split([':', '{', ',', '}']).any(|part| part.trim() == name);
@@ -270,18 +271,18 @@ fn check_words(code: &str, faults: &mut Faults<'_>) {
     if !is_at(&path, &[STATUS_FILE, OTHER_STATUS]) {
         for constructor in STATUS {
             for at in occurrences(code, &format!("Status::{constructor}(")) {
-                faults.add(at, format!("statuses are made in {STATUS_FILE} only"));
+                faults.add(at, format!("only {STATUS_FILE} may create a status"));
             }
         }
     }
 }
 
-/// Whether a file is one of these, or in one of these folders or their module's own file.
+/// Returns whether `path` is one of `roots`, is inside one, or is its module file.
 fn is_at(path: &Path, places: &[&str]) -> bool {
     places.iter().any(|place| path.starts_with(place) || path == Path::new(&format!("{place}.rs")))
 }
 
-/// Where a word stands by itself, not within a longer one's end, and not in a comment.
+/// Returns the offsets of `word`, skipping comments and suffixes of longer identifiers.
 fn occurrences(code: &str, word: &str) -> Vec<usize> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let stands = |at: &usize| {
@@ -292,12 +293,12 @@ fn occurrences(code: &str, word: &str) -> Vec<usize> {
     code.match_indices(word).map(|(at, _)| at).filter(stands).collect()
 }
 
-/// Where a module of ours is named.
+/// Returns the references to workspace modules, with their offsets.
 fn imports(code: &str) -> Vec<(usize, &str)> {
     ["crate::", "base::"].iter().flat_map(|root| named_after(code, root)).collect()
 }
 
-/// What is named after a root, alone or in a group (`crate::{a, b::C}`).
+/// Returns the path segments that follow `root`, including in groups (`crate::{a, b::C}`).
 fn named_after<'a>(code: &'a str, root: &str) -> Vec<(usize, &'a str)> {
     let mut found = Vec::new();
     for at in occurrences(code, root) {
@@ -310,7 +311,7 @@ fn named_after<'a>(code: &'a str, root: &str) -> Vec<(usize, &'a str)> {
     found
 }
 
-/// The first name of each path in a group, up to the group's closing brace.
+/// Returns the first segment of each path in a `use` group.
 fn heads(group: &str) -> Vec<&str> {
     let (mut names, mut depth, mut start) = (Vec::new(), 0, 0);
     for (at, c) in group.char_indices() {

@@ -1,8 +1,8 @@
-//! For how long nobody gets a write acknowledged when the leader of three goes.
+//! Measures the write gap when the leader of a three-member cluster fails.
 //!
-//! Writes begin at a steady pace on all endpoints whether or not earlier ones were answered, so a
-//! client that waits for a lost request does not lengthen the gap. It is the longest time between
-//! two acknowledgements around the fault, whichever client got them.
+//! Writes are sent open-loop to all endpoints, so a client waiting on a lost request does not
+//! inflate the gap. The gap is the longest time between two acknowledgements around the fault,
+//! across all clients.
 
 use std::{
     sync::{Arc, Mutex},
@@ -23,26 +23,26 @@ use testkit::{members::Cluster, statistics::quantile};
 
 const MEMBERS: usize = 3;
 
-/// Between one write and the next: the finest gap that can be seen.
+/// Interval between writes, and so the resolution of the measurement.
 const PACE: Duration = Duration::from_millis(2);
 
-/// A write that takes longer is given up. It also bounds how many are in flight.
+/// Timeout per write. Also bounds the number of writes in flight.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Traffic before each fault.
+/// Duration of load before each fault.
 const BEFORE: Duration = Duration::from_millis(700);
 
-/// Observed after each fault at least, and until writes flow again.
+/// Minimum observation time after each fault. Extended until writes recover.
 const AFTER: Duration = Duration::from_secs(3);
 
-/// Writes acknowledged in the last half second of the observation when they flow again.
+/// Acknowledgements required in the last 500 ms for writes to count as recovered.
 const FLOWING: usize = 100;
 
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Plan {
-    /// Kills, and as many stops, of each server's leader
+    /// Number of leader kills, and of graceful stops, per server
     #[arg(long, default_value_t = 30)]
     times: usize,
 }
@@ -61,12 +61,12 @@ pub(crate) struct Sample {
     gap_millis: f64,
 }
 
-/// Both servers run and idle meanwhile would disturb each other, so they take turns as a whole.
+/// Measures one server after the other, because even an idle cluster would disturb the other.
 pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec<Sample>> {
     let mut samples = Vec::new();
     for server in [Server::Orrery, Server::Etcd] {
         for fault in [Fault::Kill, Fault::Stop] {
-            println!("{} times {fault:?} of the leader of {server:?}", plan.times);
+            println!("{} x {fault:?} of the {server:?} leader", plan.times);
             let mut cluster = servers.setup(server, MEMBERS).start().await;
             let writes = Writes::start(&cluster)?;
             for _ in 0..plan.times {
@@ -88,7 +88,7 @@ async fn one_gap(cluster: &mut Cluster, fault: Fault, writes: &Writes) -> anyhow
         Fault::Stop => cluster.stop(leader).await,
     }
     while begin.elapsed() < AFTER || !writes.flow() {
-        anyhow::ensure!(begin.elapsed() < RECOVERY_DEADLINE, "writes do not flow again");
+        anyhow::ensure!(begin.elapsed() < RECOVERY_DEADLINE, "writes did not recover");
         sleep(PACE).await;
     }
     let gap = writes.longest_gap();
@@ -97,7 +97,7 @@ async fn one_gap(cluster: &mut Cluster, fault: Fault, writes: &Writes) -> anyhow
     Ok(gap.as_secs_f64() * 1e3)
 }
 
-/// Writes at a steady pace until dropped, and when they were acknowledged.
+/// Fixed-rate write load that records acknowledgement times. Stops on drop.
 struct Writes {
     acknowledged: Arc<Mutex<Vec<Instant>>>,
     _task: JoinSet<()>,
@@ -117,7 +117,7 @@ impl Writes {
     }
 
     fn times(&self) -> std::sync::MutexGuard<'_, Vec<Instant>> {
-        self.acknowledged.lock().expect("no writer panics while it holds the times")
+        self.acknowledged.lock().expect("lock poisoned")
     }
 
     fn forget(&self) {
@@ -137,7 +137,7 @@ impl Writes {
 
 async fn write_steadily(channels: Vec<Channel>, acknowledged: Arc<Mutex<Vec<Instant>>>) {
     let mut ticks = interval(PACE);
-    // Writes that the machine could not begin in time must not come as a burst.
+    // Do not burst after missed ticks.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut writes = JoinSet::new();
     for (at, channel) in channels.iter().cycle().enumerate() {
@@ -148,7 +148,7 @@ async fn write_steadily(channels: Vec<Channel>, acknowledged: Arc<Mutex<Vec<Inst
             let key = format!("{:08}", at % 1000).into();
             let request = PutRequest { key, value: "value".into(), ..PutRequest::default() };
             if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, client.put(request)).await {
-                let mut times = acknowledged.lock().expect("nobody panics while it holds them");
+                let mut times = acknowledged.lock().expect("lock poisoned");
                 times.push(Instant::now());
             }
         });

@@ -1,9 +1,9 @@
-//! What the loss of a member costs with this server and with etcd, in turns, on one machine.
+//! Compares the availability of Orrery and etcd under member failure, on one machine.
 //!
-//! `gap` measures for how long no write is acknowledged when the leader is killed or stopped,
-//! `rolling` the same while all members are restarted in turn. Each prints a table and writes JSON.
+//! `gap` measures the write gap when the leader is killed or stopped; `rolling` measures it during
+//! a rolling restart. Each prints a table and writes JSON.
 
-#![expect(clippy::print_stdout, reason = "its tables are for people at a terminal")]
+#![expect(clippy::print_stdout, reason = "prints result tables")]
 
 mod gap;
 mod rolling;
@@ -19,26 +19,26 @@ use testkit::{machine, members::Setup};
 struct Arguments {
     #[command(subcommand)]
     measure: Measure,
-    /// etcd to compare with
+    /// Path to the etcd binary to compare with
     #[arg(long, env = "ETCD_BIN", global = true)]
     etcd: Option<PathBuf>,
-    /// File for the results
+    /// Output file for the JSON results
     #[arg(long, global = true)]
     out: Option<PathBuf>,
-    /// Cargo gives it to every benchmark.
+    /// Passed by `cargo bench`.
     #[arg(long, hide = true, global = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, Subcommand)]
 enum Measure {
-    /// Time without acknowledged writes when the leader is killed or stopped
+    /// Measure the write gap when the leader is killed or stopped
     Gap(gap::Plan),
-    /// Time without acknowledged writes, and failed requests, while all members are restarted
+    /// Measure the write gap and failed requests during a rolling restart
     Rolling(rolling::Plan),
 }
 
-/// The servers that are compared, always in this order: ours, etcd.
+/// The servers under comparison, in run order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Server {
@@ -64,7 +64,7 @@ impl Servers {
 async fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
     let etcd =
-        arguments.etcd.ok_or_else(|| anyhow::anyhow!("--etcd or ETCD_BIN must name etcd"))?;
+        arguments.etcd.ok_or_else(|| anyhow::anyhow!("--etcd or ETCD_BIN is required"))?;
     let servers = Servers { etcd };
     let _turn = machine::exclusive();
     match arguments.measure {

@@ -1,4 +1,4 @@
-//! For how long nobody gets a write acknowledged while all members are restarted in turn.
+//! Measures the write gap during a rolling restart.
 
 use clap::Args;
 use serde::Serialize;
@@ -10,7 +10,7 @@ const MEMBERS: usize = 3;
 
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Plan {
-    /// Rolling restarts of each server's cluster
+    /// Number of rolling restarts per server
     #[arg(long, default_value_t = 5)]
     times: usize,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Sample {
     gap_millis: f64,
 }
 
-/// In turns, so that what else the machine does meanwhile meets both.
+/// Alternates between the servers, so that background load affects both equally.
 pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec<Sample>> {
     let mut samples = Vec::new();
     for time in 1..=plan.times {
@@ -41,7 +41,7 @@ pub(crate) async fn measure(servers: &Servers, plan: Plan) -> anyhow::Result<Vec
     Ok(samples)
 }
 
-/// Prints a table; fails if a request to our server did.
+/// Prints the results. Fails if any request to Orrery failed.
 pub(crate) fn print(samples: &[Sample]) -> anyhow::Result<()> {
     println!(
         "{:<8} {:>5} {:>9} {:>9} {:>7} {:>10} {:>10}",

@@ -1,4 +1,4 @@
-//! A cluster of `orrery up` in a directory of its own, and the tools that are used on it.
+//! Runs an `orrery up` cluster in a temporary directory, and `orrery` commands against it.
 
 use std::{
     fs::{self, File},
@@ -20,12 +20,12 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
 use crate::report::Report;
 
-/// Ended, with all that it made, when it is dropped.
+/// A local cluster. Shut down and deleted on drop.
 pub(crate) struct Cluster {
     dir: TempDir,
 }
 
-/// Where a region's clients connect.
+/// Client endpoints by region.
 #[derive(Deserialize)]
 struct Endpoints {
     regions: Vec<RegionEndpoints>,
@@ -41,8 +41,7 @@ struct Endpoint {
     url: String,
 }
 
-/// A tool at work. One that is dropped is told to stop and waited for, so that it undoes what it
-/// did.
+/// A running command. On drop it gets SIGTERM and is awaited, so that it can undo its faults.
 pub(crate) struct Running {
     what: String,
     said: PathBuf,
@@ -50,7 +49,7 @@ pub(crate) struct Running {
 }
 
 impl Cluster {
-    /// Ports are the system's, so clusters can stand beside each other.
+    /// Starts a cluster on ephemeral ports, so that several can run at once.
     pub(crate) async fn up(arguments: &[&str]) -> anyhow::Result<Cluster> {
         let cluster = Cluster { dir: tempfile::Builder::new().prefix("regions-").tempdir()? };
         cluster.run(&[&["up", "--port", "0"], arguments].concat()).await?;
@@ -61,12 +60,12 @@ impl Cluster {
         self.dir.path().join(name)
     }
 
-    /// Waits until a tool has done its work.
+    /// Runs a command to completion.
     pub(crate) async fn run(&self, arguments: &[&str]) -> anyhow::Result<()> {
         self.start(arguments)?.finish().await
     }
 
-    /// What it says goes into a file: a page of a run's figures is no progress.
+    /// Spawns a command. Its output goes to a file to keep the progress output readable.
     pub(crate) fn start(&self, arguments: &[&str]) -> anyhow::Result<Running> {
         let what = format!("orrery {}", arguments.join(" "));
         println!("  {what}");
@@ -78,7 +77,7 @@ impl Cluster {
         Ok(Running { what, said, child })
     }
 
-    /// Probes all regions while `broken` lasts, and returns what clients were served.
+    /// Runs `orrery sla` against all regions while `fault` runs, and returns its report.
     pub(crate) async fn probe_during(
         &self,
         arguments: &[&str],
@@ -86,7 +85,7 @@ impl Cluster {
     ) -> anyhow::Result<Report> {
         let sla = [&["sla", "--for", "24h", "--report", "report"], arguments].concat();
         let mut sla = self.start(&sla)?;
-        // So that there is something to compare with on both sides.
+        // Record a baseline before and after the fault.
         let aside = Duration::from_secs(2);
         tokio::time::sleep(aside).await;
         broken.await?;
@@ -96,13 +95,13 @@ impl Cluster {
         self.report()
     }
 
-    /// Of the last run of `orrery sla`.
+    /// Reads the report of the last `orrery sla` run.
     pub(crate) fn report(&self) -> anyhow::Result<Report> {
         let text = fs::read_to_string(self.path("report.json"))?;
         serde_json::from_str(&text).context("report.json")
     }
 
-    /// Connections to all members, each list as the clients of one region have it: their own first.
+    /// Returns each region's connections to all members, local members first.
     pub(crate) fn connections(&self) -> anyhow::Result<Vec<Vec<Channel>>> {
         let read = |name: &str| fs::read(self.path("_output").join(name));
         let tls = ClientTlsConfig::new()
@@ -117,7 +116,7 @@ impl Cluster {
         regions.map(|region| region.endpoints.iter().map(connect).collect()).collect()
     }
 
-    /// Keeps the report of the last run for people.
+    /// Copies the report files of the last run to `dir`.
     pub(crate) fn keep_report(&self, folder: &Path, name: &str) -> anyhow::Result<()> {
         fs::create_dir_all(folder)?;
         for extension in ["html", "json", "jsonl", "svg"] {
@@ -132,7 +131,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let mut command = std::process::Command::new(server_under_test());
         let down = command.current_dir(self.dir.path()).arg("down").stdin(Stdio::null());
-        // What is left of one that never came up.
+        // Best effort: the cluster may never have started.
         let _ = down.stdout(Stdio::null()).stderr(Stdio::null()).status();
     }
 }
@@ -146,7 +145,8 @@ impl Running {
         Ok(())
     }
 
-    /// The same for `orrery sla`, whose status says what it found: that is in its report.
+    /// Waits for exit, accepting any exit code. `orrery sla` uses it for findings, which are also
+    /// in its report.
     pub(crate) async fn end(mut self) -> anyhow::Result<()> {
         let status = self.child.wait().await?;
         ensure!(status.code().is_some(), "{}: {status}", self.what);
@@ -154,7 +154,7 @@ impl Running {
     }
 
     fn tell(&mut self, signal: Signal) {
-        // It has not been waited for, so the number is still its own.
+        // The child has not been reaped, so its PID cannot have been reused.
         if let Some(pid) = self.child.id() {
             let _ = kill(Pid::from_raw(pid as i32), signal);
         }

@@ -1,4 +1,4 @@
-//! The picture that the README shows: a region is lost, for us and for an etcd at the same time.
+//! Generates the README's chart of a region outage on Orrery and etcd.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use crate::{Extent, drill};
 
 const PICTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/region-lost.svg");
 
-/// A third before, a third without the region, a third after.
+/// Equal time before, during and after the outage.
 const SCHEDULE: drill::Schedule =
     drill::Schedule { name: "picture", all: "90s", before_seconds: 30, lost: "30s" };
 

@@ -1,4 +1,4 @@
-//! An hour in which a region is lost for ten minutes, on two clusters at once: ours and etcd's.
+//! One-hour drill with a 10-minute region outage, run on Orrery and etcd concurrently.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,16 +19,16 @@ use crate::{
 const READS: f64 = 99.99;
 const WRITES: f64 = 100.0;
 
-/// The write region of a cluster that was told nothing else.
+/// The default write region.
 const LOST: &str = "eastus";
 
-/// How long a fault may be refused for, since somebody has yet to hear of the leader.
+/// Time to retry the fault, which is rejected while a member does not know the leader.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long clients are watched, and when the region is lost, for how long.
+/// Total probe duration, and the start and length of the outage.
 #[derive(Clone, Copy)]
 pub(crate) struct Schedule {
-    /// Of the reports that are kept.
+    /// Base name of the saved reports.
     pub(crate) name: &'static str,
     pub(crate) all: &'static str,
     pub(crate) before_seconds: u64,
@@ -41,17 +41,17 @@ const MINUTE: Schedule = Schedule { all: "60s", before_seconds: 20, lost: "10s",
 pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
     let (ours, etcd) = clusters(extent).await?;
     let found = lose_both(&ours, etcd.as_ref(), extent.of(HOUR, MINUTE)).await?;
-    println!("  the reports are in {}", kept().display());
+    println!("  reports saved to {}", kept().display());
     lines(&found.0, found.1.as_ref())
 }
 
-/// Ours, and etcd's if there is one.
+/// Starts an Orrery cluster and, if configured, an etcd cluster.
 pub(crate) async fn clusters(extent: &Extent) -> anyhow::Result<(Cluster, Option<Cluster>)> {
     let ours = Cluster::up(&[]).await?;
     let Some(flags) = extent.etcd_flags() else { return Ok((ours, None)) };
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let etcd = Cluster::up(&flags).await?;
-    // So that both lose their leader.
+    // Move etcd's leader, so that both clusters lose theirs.
     etcd.run(&["chaos", "switch", LOST]).await?;
     Ok((ours, Some(etcd)))
 }
@@ -60,7 +60,7 @@ fn kept() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("regions")
 }
 
-/// Both at the same time.
+/// Runs the drill on both clusters concurrently.
 pub(crate) async fn lose_both(
     ours: &Cluster,
     etcd: Option<&Cluster>,
@@ -70,7 +70,7 @@ pub(crate) async fn lose_both(
     let Some(etcd) = etcd else {
         return Ok((lose(ours, schedule, schedule.name).await?, None));
     };
-    // What goes wrong with one of them does not end the other one's hour.
+    // `join!` rather than `try_join!`: a failure on one cluster must not abort the other.
     let (ours, etcd) =
         tokio::join!(lose(ours, schedule, schedule.name), lose(etcd, schedule, &theirs));
     Ok((ours?, Some(etcd?)))
@@ -83,7 +83,7 @@ async fn lose(cluster: &Cluster, schedule: Schedule, name: &str) -> anyhow::Resu
         sleep(Duration::from_secs(before_seconds)).await;
         let begun = Instant::now();
         loop {
-            // A refusal comes soon, and has broken nothing.
+            // A rejection is quick and injects nothing, so retrying is safe.
             let done = cluster.run(&["chaos", "lose-region", LOST, "--for", lost]).await;
             if done.is_ok() || begun.elapsed() > PATIENCE {
                 return done;

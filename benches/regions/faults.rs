@@ -1,4 +1,4 @@
-//! A hundred faults of all kinds, one after another, while clients write and read at all levels.
+//! Injects 100 faults of all kinds in sequence, under writes and reads at every consistency level.
 
 use anyhow::{Context, ensure};
 use orrery_plot::markup::grouped;
@@ -12,7 +12,7 @@ use crate::{
 
 const KINDS: &str = "kill,pause,lose-zone,lose-region,isolate,isolate-member,slow,cut,switch";
 
-/// Of each kind.
+/// Minimum number of faults of each kind.
 const TIMES_LEAST: usize = 5;
 
 const MINUTES_LEAST: f64 = 30.0;
@@ -30,8 +30,8 @@ pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
         (kinds.iter().sum(), kinds.iter().copied().min().unwrap_or_default());
     let minutes = report.run.seconds / 60.0;
     if !extent.is_quick {
-        ensure!(least >= TIMES_LEAST, "a kind of fault came {least} times only");
-        ensure!(minutes >= MINUTES_LEAST, "the run was over after {minutes:.1} minutes");
+        ensure!(least >= TIMES_LEAST, "a fault kind occurred only {least} times");
+        ensure!(minutes >= MINUTES_LEAST, "the run lasted only {minutes:.1} minutes");
     }
     let reads: u64 = report.consistency.iter().map(|level| level.reads).sum();
     let violations: u64 = report.consistency.iter().map(|level| level.violations).sum();

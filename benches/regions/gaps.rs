@@ -1,8 +1,7 @@
-//! For how long no write is acknowledged anywhere when the leader goes.
+//! Measures the cluster-wide write gap when the leader fails or moves.
 //!
-//! Clients in every region write at a steady pace, whether or not earlier writes were answered. The
-//! gap is the longest time between two acknowledgements around a fault, whichever client got them;
-//! those in a region that is cut off do not count.
+//! Clients in every region write open-loop. The gap is the longest time between two
+//! acknowledgements around a fault, across all clients except those in a partitioned region.
 
 use std::time::Duration;
 
@@ -17,13 +16,13 @@ use crate::{
     results::{Line, Measured, seconds},
 };
 
-/// Writes a second from each region: three of them show gaps of 7 ms.
+/// Writes per second per region. With 3 regions, the resolution is 7 ms.
 const RATE: &str = "50";
 
-/// Faults of etcd for each three of ours: it is there to compare with, and time is short.
+/// etcd is only a baseline, so it gets a third as many faults to save time.
 const ETCD_SHARE: usize = 3;
 
-/// Between three regions of one continent.
+/// Flags for three regions on one continent.
 pub(crate) const REGIONAL: [&str; 4] = [
     "--matrix",
     concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions/regional.json"),
@@ -31,19 +30,19 @@ pub(crate) const REGIONAL: [&str; 4] = [
     "north,south,west",
 ];
 
-/// A kind of fault, and what is promised of it.
+/// A fault kind and its objective.
 struct Case {
     objective: &'static str,
-    /// For `orrery chaos drill`.
+    /// Fault name for `orrery chaos drill`.
     kind: &'static str,
-    /// In the report of `orrery sla`.
+    /// Fault label in the `orrery sla` report.
     what: &'static str,
     /// Flags of `orrery up`.
     network: &'static [&'static str],
     lasting: Duration,
     settle: Duration,
     times: usize,
-    /// In seconds.
+    /// Gap objectives, in seconds.
     p50_below: Option<f64>,
     max_below: f64,
 }
@@ -70,7 +69,7 @@ pub(crate) async fn kill(extent: &Extent) -> anyhow::Result<Measured> {
         what: "member killed",
         network: &REGIONAL,
         lasting: Duration::from_secs(3),
-        // The leader goes back to the write region after three.
+        // Leadership returns to the write region after 3 s.
         settle: Duration::from_secs(5),
         times: 100,
         p50_below: Some(0.3),
@@ -102,7 +101,7 @@ pub(crate) async fn isolate(extent: &Extent) -> anyhow::Result<Measured> {
     Ok(Measured::new([regional, global].concat()))
 }
 
-/// What clients saw of the faults, those in a region that was lost meanwhile aside.
+/// Client-side results, excluding clients in a lost region.
 struct Seen {
     gaps: Gaps,
     writes: Tally,
@@ -155,7 +154,7 @@ impl Case {
         let drill = [&drill[..], &["--for", &lasting, "--settle", &settle]].concat();
         let writes = ["--rate", RATE, "--levels", "none"];
         let report = cluster.probe_during(&writes, cluster.run(&drill)).await?;
-        let gaps = report.write_gaps(self.what).context("nothing was broken")?;
+        let gaps = report.write_gaps(self.what).context("no fault was injected")?;
         let writes = report.row(None, Act::Write).context("nothing was written")?.tally;
         Ok(Seen { gaps, writes })
     }

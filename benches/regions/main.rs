@@ -1,10 +1,9 @@
-//! What is promised of several regions, measured on a cluster of `orrery up`: each row by itself,
-//! with the target beside it.
+//! Measures the multi-region objectives on an `orrery up` cluster.
 //!
-//! Rows that have no result yet are measured, or those that are named. Results are kept in
-//! `benches/regions/results/`; `RESULTS.md` beside it is made of them, and the table in the README.
+//! Runs the named scenarios, or those without a saved result. Results are saved in
+//! `benches/regions/results/`, from which the result tables are generated.
 
-#![expect(clippy::print_stdout, reason = "its tables are for people at a terminal")]
+#![expect(clippy::print_stdout, reason = "prints result tables")]
 
 mod cluster;
 mod diagram;
@@ -27,60 +26,60 @@ use crate::results::{Measured, Results};
 
 #[derive(Parser)]
 struct Arguments {
-    /// What to measure [default: what has no result yet]
+    /// Scenarios to run [default: those without a saved result]
     #[arg(value_enum, value_delimiter = ',')]
     rows: Vec<Row>,
-    /// A quick look at all of it, which keeps no results
+    /// Run shortened scenarios without saving results
     #[arg(long)]
     quick: bool,
-    /// Measure nothing: make the tables of the results that there are
+    /// Only regenerate the tables from saved results
     #[arg(long)]
     tables: bool,
-    /// Measure nothing: make docs/region-lost.svg anew
+    /// Only regenerate docs/region-lost.svg
     #[arg(long)]
     picture: bool,
-    /// etcd to stand beside
+    /// Path to the etcd binary to compare with
     #[arg(long, env = "ETCD_BIN")]
     etcd: Option<PathBuf>,
-    /// Cargo gives it to every benchmark.
+    /// Passed by `cargo bench`.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// In the order of the table, which begins with what takes least.
+/// Benchmark scenarios, in table order (shortest first).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Row {
-    /// From nothing to the first write
+    /// Time from cluster creation to the first write
     Start,
     /// Planned switches of the write region
     Switch,
-    /// The leader's process killed
+    /// Leader process killed
     Kill,
-    /// The leader's region isolated
+    /// Leader's region isolated
     Isolate,
-    /// Latency of reads by level, and whether they are served while the WAN is cut
+    /// Read latency by consistency level, and read availability during a WAN partition
     Reads,
-    /// Three members, five, three again, under load
+    /// Scaling from 3 to 5 members and back, under load
     Members,
-    /// A hundred faults of all kinds: writes lost, promises broken
+    /// Lost writes and consistency violations over 100 mixed faults
     Faults,
-    /// An hour with a region lost for ten minutes, beside etcd
+    /// One hour with a 10-minute region outage, compared with etcd
     Drill,
 }
 
-/// How much is measured, and of what.
+/// Options shared by all scenarios.
 struct Extent {
     is_quick: bool,
     etcd: Option<PathBuf>,
 }
 
 impl Extent {
-    /// One of two numbers or durations.
+    /// Returns `quick` in quick mode, otherwise `full`.
     fn of<T>(&self, whole: T, quick: T) -> T {
         if self.is_quick { quick } else { whole }
     }
 
-    /// The flags of `orrery up` for members that are etcd's; `None` without one.
+    /// Returns the `orrery up` flags that run etcd members, if etcd is configured.
     fn etcd_flags(&self) -> Option<Vec<String>> {
         let etcd = self.etcd.as_ref()?;
         Some(vec!["--server".to_owned(), etcd.display().to_string()])
@@ -89,10 +88,10 @@ impl Extent {
 
 impl Row {
     fn name(self) -> String {
-        self.to_possible_value().expect("no row is skipped").get_name().to_owned()
+        self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
     }
 
-    /// What it takes with an etcd beside it.
+    /// Returns the approximate run time, including etcd.
     fn minutes(self) -> u32 {
         match self {
             Row::Start => 1,
@@ -105,7 +104,7 @@ impl Row {
         }
     }
 
-    /// Whether the README tells of it.
+    /// Returns whether the scenario appears in the README.
     fn is_headline(self) -> bool {
         matches!(self, Row::Start | Row::Switch | Row::Kill)
     }
@@ -150,11 +149,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             false => measure(&arguments.rows, &extent, &results).await,
         }
     };
-    // What is under way is dropped, and so undone: no cluster stays behind.
+    // Dropping the work tears down its clusters.
     tokio::select! {
         done = work => done,
         _ = stop.0.recv() => anyhow::bail!("interrupted; results so far are kept"),
-        _ = stop.1.recv() => anyhow::bail!("told to stop; results so far are kept"),
+        _ = stop.1.recv() => anyhow::bail!("terminated; results so far are kept"),
     }
 }
 
@@ -180,7 +179,7 @@ async fn measure(rows: &[Row], extent: &Extent, results: &Results) -> anyhow::Re
                     results.write_tables()?;
                 }
             }
-            // The others can be measured all the same.
+            // Continue with the remaining scenarios.
             Err(error) => {
                 println!("  not measured: {error:#}");
                 failed.push(row.name());

@@ -1,4 +1,4 @@
-//! Three members, five, and three again, while clients that retry go on.
+//! Scales from 3 to 5 members and back, under load from retrying clients.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use testkit::steady_load::Load;
 const THREE: &str = "eastus,westeurope,japaneast";
 const FIVE: &str = "eastus,westeurope,japaneast,centralus,uksouth";
 
-/// Between two requests of the clients of a region.
+/// Interval between requests in each region.
 const PACE: Duration = Duration::from_millis(20);
 
 pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
     let cluster = Cluster::up(&["--regions", THREE]).await?;
-    // They know the members of the beginning, as clients do that nobody tells of new ones.
+    // Clients know only the initial members, as with a static endpoint list.
     let regions = cluster.connections()?;
     let loads: Vec<Load> = regions.into_iter().map(|members| Load::start(members, PACE)).collect();
     let between = Duration::from_secs(extent.of(10, 2));

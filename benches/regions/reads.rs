@@ -1,4 +1,4 @@
-//! What reads cost by level, and which are served by a region that is cut off.
+//! Measures read latency by consistency level, and read availability in a partitioned region.
 
 use std::time::Duration;
 
@@ -13,20 +13,20 @@ use crate::{
     results::{Line, Measured, milliseconds},
 };
 
-/// What a strong read may take besides its round trips.
+/// Allowed latency of a linearizable read on top of its round trips.
 const ALLOWANCE_MS: f64 = 2.0;
 
-/// What a read at home may take.
+/// Latency objective for region-local reads.
 const AT_HOME_MS: f64 = 10.0;
 
-/// How long a new cluster may take to find out how far its members are from each other.
+/// Time for a new cluster to measure its peer latencies.
 const SETTLED: Duration = Duration::from_secs(15);
 
 const AT_HOME: [Level; 3] = [Level::Bounded, Level::Session, Level::Prefix];
 
 pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
     let cluster = Cluster::up(&[]).await?;
-    // The timing is agreed on in the first seconds, which may have another region lead for a while.
+    // Election timing is tuned in the first seconds, which can briefly move the leader.
     tokio::time::sleep(SETTLED).await;
     cluster.run(&["chaos", "switch", "eastus"]).await?;
     let healthy = ["sla", "--rate", "20", "--report", "report", "--for", extent.of("2m", "10s")];
@@ -38,7 +38,7 @@ pub(crate) async fn measure(extent: &Extent) -> anyhow::Result<Measured> {
     Ok(Measured::new(lines))
 }
 
-/// The leader is where the account wants it: in the first region.
+/// Evaluates linearizable reads. The region policy places the leader in the first region.
 fn strong(report: &Report) -> anyhow::Result<Vec<Line>> {
     let mut lines = Vec::new();
     for (place, region) in report.run.regions.iter().enumerate() {
@@ -71,7 +71,7 @@ fn at_home(report: &Report) -> anyhow::Result<Line> {
     let rows = report.rows.iter().filter(|row| row.region.is_some());
     let rows = rows.filter(|row| AT_HOME.map(Act::Read).contains(&row.act));
     let slowest = rows.map(|row| row.p99).collect::<Option<Vec<u64>>>().unwrap_or_default();
-    let slowest = slowest.into_iter().max().context("no reads at home")?;
+    let slowest = slowest.into_iter().max().context("no local reads")?;
     Ok(Line {
         objective: "bounded, session and prefix reads in any region: the worst p99".to_owned(),
         target: format!("< {AT_HOME_MS:.0} ms"),
@@ -81,7 +81,7 @@ fn at_home(report: &Report) -> anyhow::Result<Line> {
     })
 }
 
-/// Each region in turn is cut off from the others; its own clients go on reading.
+/// Partitions each region in turn while its clients keep reading.
 async fn cut_off(cluster: &Cluster, extent: &Extent, healthy: &Report) -> anyhow::Result<Line> {
     let seconds = extent.of("15s", "5s");
     let cuts = async {
@@ -90,7 +90,7 @@ async fn cut_off(cluster: &Cluster, extent: &Extent, healthy: &Report) -> anyhow
         }
         Ok(())
     };
-    // The bound is longer than the cut: within it the reads are to be served.
+    // The staleness bound exceeds the partition, so every read must succeed.
     let reads = ["--rate", "20", "--levels", "bounded,session,prefix", "--max-staleness", "60s"];
     let report = cluster.probe_during(&reads, cuts).await?;
     let rows = report.rows.iter().filter(|row| row.region.is_some());

@@ -1,4 +1,4 @@
-//! What is used of the report of `orrery sla`.
+//! The subset of the `orrery sla` report used by the benchmarks.
 
 use base::types::Level;
 use serde::Deserialize;
@@ -34,7 +34,7 @@ pub(crate) enum Act {
     Read(Level),
 }
 
-/// Requests of a kind from a region, or, without one, from all that were not lost.
+/// Statistics of one operation type from one region or, without `region`, from all live regions.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
@@ -53,7 +53,7 @@ pub(crate) struct Tally {
     pub(crate) failed: u64,
 }
 
-/// The longest times without a success, in seconds, over all faults of a kind.
+/// Longest gaps between successes over all faults of one kind, in seconds.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Gaps {
     pub(crate) what: String,
@@ -70,7 +70,7 @@ pub(crate) struct Attained {
 }
 
 impl Report {
-    /// Of the writes around the faults of that kind.
+    /// Returns the write gaps for the fault kind `label`.
     pub(crate) fn write_gaps(&self, what: &str) -> Option<Gaps> {
         self.gaps.iter().find(|gaps| gaps.what == what && gaps.act == Act::Write).cloned()
     }

@@ -1,5 +1,4 @@
-//! What was measured, beside what was promised: on the terminal, in a file for each row, and as
-//! the tables that are made of these files.
+//! Prints and saves each scenario's results, and generates the result tables from the saved files.
 
 use std::{
     fs,
@@ -15,15 +14,15 @@ use crate::Row;
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/regions");
 const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 
-/// Between these lines the README has a table that is made here.
+/// Markers around the generated table in the README.
 const README_BEGIN: &str = "<!-- made by `make region-tables` -->\n";
 const README_END: &str = "<!-- end -->\n";
 
-/// What stands above the table of RESULTS.md, and below it.
+/// Text before and after the table on the results page.
 const ABOVE: &str = include_str!("above.md");
 const BELOW: &str = include_str!("below.md");
 
-/// A line of the table.
+/// One objective and its measured value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Line {
@@ -31,18 +30,18 @@ pub(crate) struct Line {
     pub(crate) target: String,
     pub(crate) measured: String,
     pub(crate) is_met: bool,
-    /// The same of an etcd, where it was measured.
+    /// etcd's value, if measured.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) etcd: Option<String>,
 }
 
-/// What a row found, and where.
+/// Results of one scenario, and where they were measured.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Measured {
-    /// As it was before.
+    /// Machine description, captured before the run.
     #[serde(default)]
     machine: String,
-    /// The commit that was measured; empty where that was not noted.
+    /// The commit measured. Empty if not recorded.
     #[serde(default)]
     commit: String,
     pub(crate) lines: Vec<Line>,
@@ -68,7 +67,7 @@ impl Measured {
     }
 }
 
-/// The files of all rows.
+/// Directory of saved results.
 pub(crate) struct Results {
     folder: PathBuf,
 }
@@ -105,7 +104,7 @@ impl Results {
         rows.map(read).collect()
     }
 
-    /// RESULTS.md, and the README's table.
+    /// Regenerates the results page and the README's table.
     pub(crate) fn write_tables(&self) -> anyhow::Result<()> {
         let results = self.read()?;
         fs::write(Path::new(FOLDER).join("RESULTS.md"), page(&results))?;
@@ -114,7 +113,7 @@ impl Results {
             let (_, after) = rest.split_once(README_END)?;
             Some((before, after))
         });
-        let (before, after) = parts.context("README.md: no place for the table")?;
+        let (before, after) = parts.context("README.md: table markers not found")?;
         let table = headlines(&results);
         fs::write(README, format!("{before}{README_BEGIN}{table}{README_END}{after}"))?;
         Ok(())
@@ -136,7 +135,7 @@ fn machines(results: &[(Row, Measured)]) -> String {
     }
 }
 
-/// What the README says: figures alone.
+/// Renders the README's table, which omits the targets.
 fn headlines(results: &[(Row, Measured)]) -> String {
     let mut text = String::from("| | Orrery | etcd |\n| --- | --- | --- |\n");
     let shown = results.iter().filter(|(row, _)| row.is_headline());
@@ -175,7 +174,7 @@ pub(crate) fn milliseconds(nanos: u64) -> String {
     format!("{:.1} ms", nanos as f64 / 1e6)
 }
 
-/// Never rounded up to 100.
+/// Formats a percentage, rounding down so that it never rounds up to 100.
 pub(crate) fn per_cent(value: f64) -> String {
     let floor = (value * 1000.0).floor() / 1000.0;
     if floor >= 100.0 { "100 %".to_owned() } else { format!("{floor:.3} %") }

@@ -1,4 +1,4 @@
-//! From nothing to the first write: `orrery up` returns when one through every region works.
+//! Measures time to first write. `orrery up` returns once a write succeeds through every region.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! gRPC calls straight on HTTP/2. A general client's layers cost about as much as the server that
-//! is measured, and would be the limit.
+//! Minimal gRPC client on raw HTTP/2. A general-purpose client costs about as much CPU as the
+//! server under test and would be the bottleneck.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -26,30 +26,30 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// Bytes that a server may send ahead: as far as Go's client widens its window.
+/// Flow control window, equal to the Go client's maximum.
 const WINDOW_BYTES: u32 = 16 << 20;
 
-/// Before each message: whether it is compressed, and its length.
+/// gRPC message prefix: compression flag and length.
 const PREFIX_BYTES: usize = 5;
 
-/// A connection to one member. It is not made again once it breaks.
+/// A connection to one member. Does not reconnect.
 pub(crate) struct Connection {
     sender: SendRequest<Bytes>,
     scheme: Scheme,
     authority: Authority,
 }
 
-/// A call under way.
+/// An in-flight call.
 pub(crate) struct Call {
     requests: SendStream<Bytes>,
     response: ResponseFuture,
-    /// `None` until the response has begun.
+    /// `None` until the response headers arrive.
     body: Option<RecvStream>,
     received: BytesMut,
 }
 
 impl Connection {
-    /// `certificates` is a directory that `orrery certs` has filled, for mutual TLS.
+    /// Connects to a member. `certificates` is an `orrery certs` directory and enables mutual TLS.
     pub(crate) async fn open(
         address: SocketAddr,
         certificates: Option<&Path>,
@@ -66,7 +66,7 @@ impl Connection {
         Ok(Connection { sender, scheme, authority: address.to_string().parse()? })
     }
 
-    /// Begins a call of a method such as `/etcdserverpb.KV/Put`.
+    /// Starts a call to a method such as `/etcdserverpb.KV/Put`.
     pub(crate) async fn begin(&self, method: &'static str) -> anyhow::Result<Call> {
         let uri = Uri::builder().scheme(self.scheme.clone()).authority(self.authority.clone());
         let request = Request::post(uri.path_and_query(PathAndQuery::from_static(method)).build()?)
@@ -77,7 +77,7 @@ impl Connection {
         Ok(Call { requests, response, body: None, received: BytesMut::new() })
     }
 
-    /// Begins a call that has one request.
+    /// Starts a call, sends one request and half-closes the stream.
     pub(crate) async fn ask(
         &self,
         method: &'static str,
@@ -88,7 +88,7 @@ impl Connection {
         Ok(call)
     }
 
-    /// A call with one request and one answer. A status other than OK is an error with its message.
+    /// Performs a unary call. Any status other than OK is returned as an error.
     pub(crate) async fn unary<T: Message + Default>(
         &self,
         method: &'static str,
@@ -96,23 +96,23 @@ impl Connection {
     ) -> anyhow::Result<T> {
         let mut call = self.ask(method, request).await?;
         let answer = call.answer().await?;
-        ensure!(call.next::<()>().await?.is_none(), "{method} has answered twice");
+        ensure!(call.next::<()>().await?.is_none(), "{method} responded twice");
         Ok(answer)
     }
 }
 
 impl Call {
-    /// Sends one more request of a stream.
+    /// Sends a request on the stream.
     pub(crate) fn send(&mut self, request: &impl Message) -> anyhow::Result<()> {
         Ok(self.requests.send_data(framed(request)?, false)?)
     }
 
-    /// The next answer; the end of the call is an error.
+    /// Returns the next response. End of stream is an error.
     pub(crate) async fn answer<T: Message + Default>(&mut self) -> anyhow::Result<T> {
-        self.next().await?.context("the call has ended without an answer")
+        self.next().await?.context("call ended without a response")
     }
 
-    /// The next answer; `None` if the call has ended with the status OK.
+    /// Returns the next response, or `None` if the call ended with status OK.
     pub(crate) async fn next<T: Message + Default>(&mut self) -> anyhow::Result<Option<T>> {
         let body = match &mut self.body {
             Some(body) => body,
@@ -130,7 +130,7 @@ impl Call {
             }
             let Some(data) = body.data().await.transpose()? else {
                 check_status(&body.trailers().await?.unwrap_or_default())?;
-                ensure!(self.received.is_empty(), "the call has ended within a message");
+                ensure!(self.received.is_empty(), "call ended mid-message");
                 return Ok(None);
             };
             body.flow_control().release_capacity(data.len())?;
@@ -147,7 +147,7 @@ async fn speak(
         .initial_connection_window_size(WINDOW_BYTES)
         .handshake(socket)
         .await?;
-    // Its calls report how it ends.
+    // Connection errors surface through the calls.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -173,7 +173,7 @@ fn framed(message: &impl Message) -> anyhow::Result<Bytes> {
     Ok(frame.into())
 }
 
-/// Takes the first message if it is complete, and otherwise makes room for it.
+/// Splits off the first message if it is complete; otherwise reserves space for it.
 fn take_message(received: &mut BytesMut) -> Option<Bytes> {
     let end = PREFIX_BYTES + received.get(1..PREFIX_BYTES)?.get_u32() as usize;
     received.reserve(end.saturating_sub(received.len()));
@@ -187,7 +187,7 @@ fn check_status(headers: &HeaderMap) -> anyhow::Result<()> {
         Some(code) => {
             bail!("status {code}: {}", text("grpc-message").unwrap_or("").replace("%20", " "))
         }
-        None => bail!("the call has ended without a status"),
+        None => bail!("call ended without a status"),
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
                     found.push(String::decode(message).unwrap());
                 }
             }
-            assert_eq!(found, sent, "in parts of {size}");
+            assert_eq!(found, sent, "chunk size {size}");
         }
     }
 

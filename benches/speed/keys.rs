@@ -1,5 +1,5 @@
-//! Numbered keys under a prefix, and the requests that rows make about them. Answers are checked,
-//! so that a server can't be fast by doing less.
+//! Numbered keys under a prefix, and requests on them. Responses are verified, so that a server
+//! cannot score well by skipping work.
 
 use std::{cell::Cell, convert::Infallible, sync::LazyLock, time::Duration};
 
@@ -22,17 +22,17 @@ pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// Keys in a page of a list, as kubectl asks for them.
+/// List page size, as used by kubectl.
 pub(crate) const PAGE_KEYS: i64 = 500;
 
-/// What a transaction that fills the store may hold: less than etcd allows.
+/// Limits of one preload txn, below etcd's limits.
 const FILL_KEYS: usize = 100;
 const FILL_BYTES: usize = 512 << 10;
 
-/// A prime above any count. Multiplying by it visits every key once, and not in their order.
+/// A prime larger than any key count. Multiplying by it permutes the keys.
 const SCATTER: usize = 2_654_435_761;
 
-/// Values are parts of this, which can't be compressed.
+/// Incompressible data from which values are sliced.
 static NOISE: LazyLock<&[u8]> = LazyLock::new(|| {
     let noise = vec![0; 8 << 20].leak();
     StdRng::seed_from_u64(1).fill_bytes(noise);
@@ -41,25 +41,25 @@ static NOISE: LazyLock<&[u8]> = LazyLock::new(|| {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Keys {
-    /// Ends with a slash; a key has ten digits after it.
+    /// Ends with a slash. Keys append 10 digits.
     pub(crate) prefix: &'static str,
     pub(crate) count: usize,
     pub(crate) value_bytes: usize,
 }
 
 impl Keys {
-    /// Keys of 16 bytes with values of 256.
+    /// 16-byte keys with 256-byte values.
     pub(crate) fn small(count: usize) -> Keys {
         Keys { prefix: "/keys/", count, value_bytes: 256 }
     }
 
-    /// Keys of 64 bytes.
+    /// 64-byte keys.
     pub(crate) fn pods(count: usize, value_bytes: usize) -> Keys {
         let prefix = "/registry/pods/a-namespace-with-a-rather-long-name-01/";
         Keys { prefix, count, value_bytes }
     }
 
-    /// Numbers beyond the count begin again.
+    /// Returns the i-th key, wrapping around at `count`.
     fn key(self, number: usize) -> Bytes {
         format!("{}{:010}", self.prefix, number % self.count * SCATTER % self.count).into()
     }
@@ -70,12 +70,12 @@ impl Keys {
         PutRequest { key: self.key(number), value, ..PutRequest::default() }
     }
 
-    /// A linearizable read of one key.
+    /// Builds a linearizable read of one key.
     pub(crate) fn one(self, number: usize) -> RangeRequest {
         RangeRequest { key: self.key(number), ..RangeRequest::default() }
     }
 
-    /// A linearizable read of all keys.
+    /// Builds a linearizable read of all keys.
     pub(crate) fn all(self) -> RangeRequest {
         let range_end = format!("{}~", self.prefix).into();
         RangeRequest { key: self.prefix.into(), range_end, ..RangeRequest::default() }
@@ -85,7 +85,7 @@ impl Keys {
         run.connection(number).unary(PUT, &self.put_request(number)).await
     }
 
-    /// Reads a key, which must be there.
+    /// Reads a key and verifies that it exists.
     pub(crate) async fn get(self, from: &Connection, request: RangeRequest) -> anyhow::Result<()> {
         let RangeResponse { kvs, .. } = from.unary(RANGE, &request).await?;
         ensure!(kvs.len() == 1 && kvs[0].value.len() == self.value_bytes, "a key is missing");
@@ -96,7 +96,8 @@ impl Keys {
         (FILL_BYTES / self.value_bytes).clamp(1, FILL_KEYS)
     }
 
-    /// Writes every key, and waits until all members have them. Returns the revisions that it made.
+    /// Writes every key and waits for all members to apply them. Returns the revision of each
+    /// batch.
     pub(crate) async fn fill(self, run: &Run) -> anyhow::Result<Vec<i64>> {
         let at_once = self.filled_at_once();
         let revisions = load::each(self.count.div_ceil(at_once), 8, async |part| {
@@ -122,7 +123,7 @@ impl Keys {
         let mut left = self.count;
         loop {
             let page: RangeResponse = from.unary(RANGE, &request).await?;
-            ensure!(page.count == left as i64, "{} keys were counted, not {left}", page.count);
+            ensure!(page.count == left as i64, "counted {} keys, expected {left}", page.count);
             left -= page.kvs.len();
             let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
             request.key = [&last.key[..], &[0]].concat().into();
@@ -134,7 +135,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Reads all keys by `RangeStream`.
+    /// Reads all keys with `RangeStream`.
     pub(crate) async fn stream(self, from: &Connection) -> anyhow::Result<()> {
         let mut call = from.ask("/etcdserverpb.KV/RangeStream", &self.all()).await?;
         let mut listed = 0;
@@ -145,11 +146,11 @@ impl Keys {
         Ok(())
     }
 
-    /// Deletes all keys with one request, and waits until all members have done so.
+    /// Deletes all keys in one request and waits for all members to apply it.
     pub(crate) async fn delete(self, run: &Run) -> anyhow::Result<()> {
         let RangeRequest { key, range_end, .. } = self.all();
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
-        // It goes on even if it takes longer than a request may.
+        // The delete is still applied if the request times out.
         in_time(run.connection(0).unary::<()>("/etcdserverpb.KV/DeleteRange", &request).await)?;
         let count = RangeRequest { count_only: true, ..self.all() };
         for member in run.cluster.indices() {
@@ -164,15 +165,15 @@ impl Keys {
     }
 }
 
-/// Keys as kube-apiserver changes them: only if they are as it last saw them.
+/// Keys updated with optimistic concurrency, as kube-apiserver does.
 pub(crate) struct Objects {
     pub(crate) keys: Keys,
-    /// When each was last changed; 0 if it does not exist.
+    /// Mod revision of each key, or 0 if it does not exist.
     revisions: Vec<Cell<i64>>,
 }
 
 impl Objects {
-    /// None of them exists yet.
+    /// Tracks keys that do not exist yet.
     pub(crate) fn absent(keys: Keys) -> Objects {
         Objects { keys, revisions: vec![Cell::new(0); keys.count] }
     }
@@ -183,7 +184,8 @@ impl Objects {
         Ok(Objects { keys, revisions: (0..keys.count).map(revision).collect() })
     }
 
-    /// Creates or updates one. A conflict is an error, after which the next try can succeed.
+    /// Creates or updates an object. A conflict fails, but refreshes the revision for the next
+    /// attempt.
     pub(crate) async fn write(&self, run: &Run, number: usize) -> anyhow::Result<()> {
         self.change(run, number, Request::RequestPut(self.keys.put_request(number))).await
     }
@@ -204,13 +206,13 @@ impl Objects {
             Some(Response::ResponseRange(read)) => read.kvs.first().map_or(0, |kv| kv.mod_revision),
             Some(_) | None => answer.header.context("no header")?.revision,
         });
-        ensure!(answer.succeeded, "an object has been changed by somebody else");
+        ensure!(answer.succeeded, "conflicting update");
         Ok(())
     }
 }
 
-/// Compacts all history as kube-apiserver does the first time, which notes it in a key before.
-/// Returns when the member that was asked has removed it.
+/// Compacts all history like kube-apiserver's first compaction, which first writes a marker key.
+/// Returns once the contacted member has physically compacted.
 pub(crate) async fn compact(run: &Run) -> anyhow::Result<()> {
     let key = Bytes::from_static(b"compact_rev_key");
     let note = PutRequest { key: key.clone(), value: "0".into(), ..Default::default() };
@@ -222,8 +224,8 @@ pub(crate) async fn compact(run: &Run) -> anyhow::Result<()> {
     run.connection(0).unary(COMPACT, &CompactionRequest { revision, physical: true }).await
 }
 
-/// Compacts as kube-apiserver goes on to: at each interval, up to the revision of the one before.
-/// Ends only with an error.
+/// Compacts periodically up to the previous interval's revision, like kube-apiserver. Returns only
+/// on error.
 pub(crate) async fn keep_compacting(run: &Run, interval: Duration) -> anyhow::Result<Infallible> {
     loop {
         let read: RangeResponse = run.connection(0).unary(RANGE, &Keys::small(1).one(0)).await?;
@@ -234,7 +236,7 @@ pub(crate) async fn keep_compacting(run: &Run, interval: Duration) -> anyhow::Re
     }
 }
 
-/// `None` if the server has given up waiting for the answer.
+/// Maps a server-side timeout to `None`.
 fn in_time<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match answer {
         Err(error) if error.to_string().contains("request timed out") => Ok(None),
@@ -242,7 +244,7 @@ fn in_time<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     }
 }
 
-/// Changes a key if it is as expected, and reads it otherwise.
+/// Builds a txn that applies `change` if the comparison holds, and reads the key otherwise.
 fn guarded(
     read: RangeRequest,
     (target, expected): (CompareTarget, TargetUnion),

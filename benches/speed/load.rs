@@ -1,4 +1,4 @@
-//! When requests are sent, and how long they take: as fast as they are answered, or by the clock.
+//! Closed-loop and open-loop load generators.
 
 use std::{
     collections::BTreeMap,
@@ -13,21 +13,21 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use testkit::statistics::quantile;
 
-/// Paced requests under way at once. From 5,000 unapplied ones on, etcd refuses further ones.
+/// In-flight limit of the open loop. etcd rejects requests once 5,000 are unapplied.
 const UNDER_WAY_MAX: usize = 4096;
 
-/// What became of a load's requests.
+/// Results of a load run.
 #[derive(Default)]
 pub(crate) struct Outcome {
-    /// Seconds that each request took, failed ones included.
+    /// Latency of each request in seconds, including failed requests.
     pub(crate) latencies: Vec<f64>,
     pub(crate) failed: usize,
-    /// Until the last answer.
+    /// Time until the last response.
     pub(crate) took: Duration,
 }
 
 impl Outcome {
-    /// Requests that succeeded.
+    /// Returns the number of successful requests.
     pub(crate) fn done(&self) -> f64 {
         (self.latencies.len() - self.failed) as f64
     }
@@ -36,14 +36,14 @@ impl Outcome {
         self.done() / self.took.as_secs_f64()
     }
 
-    /// Seconds within which this share of the requests ended.
+    /// Returns the latency at quantile `q`, in seconds.
     pub(crate) fn latency(&mut self, share: f64) -> f64 {
         quantile(&mut self.latencies, share)
     }
 }
 
-/// A closed loop: each client sends its next request when it has its answer, and at least one.
-/// Client `c` makes the requests numbered `c`, `c + clients` and so on. The first error ends all.
+/// Runs a closed loop: each client sends its next request after the previous response, and sends at
+/// least one. Client `c` issues requests `c`, `c + clients`, and so on. Stops at the first error.
 pub(crate) async fn closed(
     clients: usize,
     time: Duration,
@@ -64,7 +64,7 @@ pub(crate) async fn closed(
     Ok(Outcome { took: begun.elapsed(), latencies: latencies.concat(), failed: 0 })
 }
 
-/// Makes `count` requests, `at_once` at a time, and returns their results in order.
+/// Issues `count` requests with bounded concurrency and returns their results in order.
 pub(crate) async fn each<T>(
     count: usize,
     at_once: usize,
@@ -73,8 +73,8 @@ pub(crate) async fn each<T>(
     stream::iter(0..count).map(|number| request(number)).buffered(at_once).try_collect().await
 }
 
-/// An open loop: requests are due at a steady rate while `during` lasts, even if earlier ones
-/// have not been answered. A latency counts from when its request was due.
+/// Runs an open loop at a fixed rate until `during` completes. Latency is measured from the
+/// scheduled send time, which avoids coordinated omission.
 pub(crate) async fn paced<T>(
     per_second: usize,
     during: impl Future<Output = T>,
@@ -105,13 +105,13 @@ async fn when_due(
         outcome.latencies.push(latency.as_secs_f64());
     }
     for (reason, (count, first)) in reasons {
-        println!("{count} requests have failed, the first after {first:.1?}: {reason}");
+        println!("{count} requests failed, the first after {first:.1?}: {reason}");
     }
     Outcome { took: begun.elapsed(), ..outcome }
 }
 
-/// The times at which requests are due, each when it has come. A thread keeps them, since tokio's
-/// timers are late by up to a millisecond. They are whole milliseconds, so that it wakes seldom.
+/// Yields each scheduled send time when it is reached. Uses a thread because Tokio timers fire up
+/// to 1 ms late. Times are whole milliseconds to limit wakeups.
 fn clock(per_second: usize) -> impl Stream<Item = Instant> {
     let (sender, times) = mpsc::channel(UNDER_WAY_MAX);
     thread::spawn(move || {

@@ -1,7 +1,7 @@
-//! What requests cost with this server and with etcd, in turns on one machine: `make bench` and
-//! `make speed-targets`. `method.md` says how it measures.
+//! Performance comparison of Orrery and etcd, alternating on one machine (`make bench`). See
+//! `method.md` for the methodology.
 
-#![expect(clippy::print_stdout, reason = "its tables are for people at a terminal")]
+#![expect(clippy::print_stdout, reason = "prints result tables")]
 
 mod connection;
 mod keys;
@@ -27,54 +27,54 @@ use measurement::Line;
 use testbed::{Cores, Size, Stage};
 use testkit::machine;
 
-/// The C library's takes a fifth of the generator's time, which members lack on shared cores.
+/// The libc allocator takes 20% of the generator's CPU time, which members lose on shared cores.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Longer than any row takes with one server, once.
+/// Timeout for one run of one scenario on one server.
 const TURN_MAX: Duration = Duration::from_hours(2);
 
-/// The part of the processors' time that a host may withhold before a row says so.
+/// Fraction of CPU steal time above which a result is flagged.
 const STOLEN_MAX: f64 = 0.1;
 
-/// What requests cost with this server and with another one, in turns.
+/// Benchmark Orrery against a baseline server.
 #[derive(Parser)]
 struct Arguments {
-    /// What to measure; without any, all rows up to --length
+    /// Scenarios to run [default: all up to --length]
     #[arg(value_delimiter = ',', value_parser = rows::names())]
     rows: Vec<String>,
-    /// The longest rows that are measured if none is named
+    /// Longest class of scenarios to run if none are named
     #[arg(long, value_enum, default_value_t = Length::Minutes)]
     length: Length,
-    /// Turns of each server
+    /// Number of runs per server
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     #[arg(long, value_enum, default_value_t = Size::Full)]
     size: Size,
-    /// The server that is measured
+    /// Path to the server under test
     #[arg(long, env = "ORRERY_BIN")]
     ours: PathBuf,
-    /// What it is compared with: etcd, or another build
+    /// Path to the baseline server: etcd or another Orrery build
     #[arg(long)]
     other: PathBuf,
-    /// Give the other server no turns: for profiles, and a first look
+    /// Skip the baseline server, e.g. for profiling
     #[arg(long)]
     alone: bool,
-    /// etcd's tool `benchmark`
+    /// Path to etcd's `benchmark` tool
     #[arg(long)]
     benchmark: PathBuf,
-    /// Write the results into benches/, as those of this commit
+    /// Save the results under benches/, attributed to this commit
     #[arg(long, value_name = "COMMIT", conflicts_with_all = ["size", "alone"])]
     keep: Option<String>,
-    /// End with status 1 if a target is missed
+    /// Exit with status 1 if a target is missed
     #[arg(long)]
     targets: bool,
-    /// Measure nothing: write benches/RESULTS.md of the results that there are
+    /// Only regenerate the results page from saved results
     #[arg(long)]
     tables: bool,
 }
 
-// One thread: the generator has one core, and its requests to a connection are written together.
+// Single-threaded: the generator has one core, and this coalesces writes on each connection.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
@@ -88,7 +88,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         names => names.iter().any(|name| name == row.name),
     };
     let mut is_missed = false;
-    println!("{machine}; beside {}", arguments.other.display());
+    println!("{machine}; baseline {}", arguments.other.display());
     for row in ROWS.iter().filter(is_wanted) {
         println!("\n{}: {}", row.name, row.title);
         let before = Ticks::now()?;
@@ -97,8 +97,8 @@ async fn main() -> anyhow::Result<ExitCode> {
         let (stolen, mut machine) = (Ticks::now()?.stolen_since(before), machine.clone());
         if stolen > STOLEN_MAX {
             let percent = stolen * 100.0;
-            machine = format!("{machine}, **whose host withheld {percent:.0} % of the time**");
-            println!("Disturbed: {machine}");
+            machine = format!("{machine}, **{percent:.0} % CPU steal**");
+            println!("Noisy host: {machine}");
         }
         is_missed |= lines.iter().any(|line| line.is_met() == Some(false));
         if let Some(commit) = arguments.keep.clone() {
@@ -108,7 +108,7 @@ async fn main() -> anyhow::Result<ExitCode> {
     Ok(if is_missed && arguments.targets { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// The servers take turns as A B B A, so that neither gains if the machine gets slower or faster.
+/// Runs the servers in ABBA order, to cancel out drift in machine speed.
 async fn measure(row: &Row, arguments: &Arguments, cores: Cores) -> anyhow::Result<Vec<Line>> {
     let (mut ours, mut other) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds {
@@ -122,7 +122,7 @@ async fn measure(row: &Row, arguments: &Arguments, cores: Cores) -> anyhow::Resu
             let (size, benchmark) = (arguments.size, arguments.benchmark.clone());
             let stage = Stage { server: server.clone(), benchmark, size, cores };
             let figures = timeout(TURN_MAX, (row.measure)(&stage)).await;
-            let figures = figures.context("it does not end").flatten();
+            let figures = figures.context("timed out").flatten();
             rounds.push(figures.with_context(|| format!("{}, {}", row.name, server.display()))?);
         }
     }

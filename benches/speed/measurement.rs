@@ -1,4 +1,4 @@
-//! A measured number, its target, and the same number over all rounds of both servers.
+//! Benchmark metrics, their targets, and aggregation over rounds.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ impl Unit {
     }
 }
 
-/// What our figure should be: by itself, or divided by the other server's.
+/// Target for a metric: absolute, or as a ratio to the baseline server.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Target {
@@ -34,7 +34,7 @@ pub(crate) enum Target {
     RatioAtMost(f64),
 }
 
-/// One number of one turn.
+/// One value measured in one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Figure {
     what: String,
@@ -52,25 +52,26 @@ impl Figure {
         Figure { target: Some(target), ..self }
     }
 
-    /// Names the part of its row that it belongs to.
+    /// Prefixes the name with the part of the scenario that it belongs to.
     pub(crate) fn of(self, part: impl fmt::Display) -> Figure {
         Figure { what: format!("{part}: {}", self.what), ..self }
     }
 }
 
-/// A figure in all rounds.
+/// A metric's values over all rounds.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Line {
     pub(crate) what: String,
     pub(crate) unit: Unit,
     pub(crate) target: Option<Target>,
     pub(crate) ours: Vec<f64>,
-    /// Empty if the row is not compared.
+    /// Baseline values. Empty if the scenario has no baseline.
     pub(crate) other: Vec<f64>,
 }
 
 impl Line {
-    /// Every turn of a row gives the same figures in the same order.
+    /// Groups metrics by position. Every run of a scenario must yield the same metrics in the same
+    /// order.
     pub(crate) fn all(ours: &[Vec<Figure>], other: &[Vec<Figure>]) -> Vec<Line> {
         let line = |(at, figure): (usize, &Figure)| {
             let values = |rounds: &[Vec<Figure>]| rounds.iter().map(|it| it[at].value).collect();
@@ -80,13 +81,13 @@ impl Line {
         ours.first().into_iter().flatten().enumerate().map(line).collect()
     }
 
-    /// Ours divided by the other server's in each round; none at all if that is ever not positive.
+    /// Returns the per-round ratios to the baseline, or none if any baseline value is not positive.
     pub(crate) fn ratios(&self) -> Vec<f64> {
         let ratio = |(ours, other): (&f64, &f64)| (*other > 0.0).then(|| ours / other);
         self.ours.iter().zip(&self.other).map(ratio).collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// By the median of the rounds; `None` without a target.
+    /// Returns whether the median meets the target, or `None` without a target.
     pub(crate) fn is_met(&self) -> Option<bool> {
         let (ours, ratio) = (middle(&self.ours), middle(&self.ratios()));
         Some(match self.target? {
@@ -98,7 +99,7 @@ impl Line {
     }
 }
 
-/// The median, if there are any values.
+/// Returns the median, or `None` if `values` is empty.
 pub(crate) fn middle(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| median(values.iter().copied()))
 }
@@ -121,7 +122,7 @@ mod tests {
         check(Target::RatioAtLeast(2.0), &[2.0, 20.0, 5.0], &[1.0, 10.0, 5.0], true);
         check(Target::RatioAtMost(0.5), &[1.0], &[2.0], true);
         check(Target::RatioAtMost(0.5), &[2.0], &[1.0], false);
-        // What could not be compared is not met.
+        // An undefined ratio misses the target.
         check(Target::RatioAtMost(0.5), &[1.0], &[-4.0], false);
         check(Target::RatioAtLeast(2.0), &[1.0], &[0.0], false);
     }

@@ -1,4 +1,4 @@
-//! What was measured: tables, a file with all rounds of each row, and the page made of those.
+//! Formats result tables, saves each scenario's rounds as JSON, and generates the results page.
 
 use std::{fmt::Write as _, fs, path::PathBuf};
 
@@ -12,13 +12,13 @@ use crate::{
 };
 use testkit::statistics::quantile;
 
-/// From the top of the checkout.
+/// Relative to the repository root.
 const FOLDER: &str = "benches/speed/results";
 const PAGE: &str = "benches/RESULTS.md";
 
 const METHOD: &str = include_str!("method.md");
 
-/// What a row found, and where.
+/// Results of one scenario, and where they were measured.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Measured {
     pub(crate) machine: String,
@@ -26,7 +26,7 @@ pub(crate) struct Measured {
     pub(crate) lines: Vec<Line>,
 }
 
-/// A table in Markdown, with columns that line up in a terminal.
+/// Renders a Markdown table with aligned columns.
 pub(crate) fn table(lines: &[Line]) -> String {
     let head = ["", "Orrery", "other", "ratio", "rounds", "target", ""].map(str::to_owned);
     let rule = head.each_ref().map(|_| "---".to_owned());
@@ -68,14 +68,14 @@ fn file(row: &Row) -> PathBuf {
     PathBuf::from(FOLDER).join(row.name).with_extension("json")
 }
 
-/// Replaces the results of a row, and writes the page and its plot anew.
+/// Saves a scenario's results and regenerates the page and its chart.
 pub(crate) fn keep(row: &Row, measured: &Measured) -> anyhow::Result<()> {
     fs::create_dir_all(FOLDER)?;
     fs::write(file(row), serde_json::to_string(measured)? + "\n")?;
     write_page()
 }
 
-/// Writes the page and its plot, of the results that there are.
+/// Generates the page and its chart from the saved results.
 pub(crate) fn write_page() -> anyhow::Result<()> {
     let (mut page, mut groups) = (METHOD.to_owned(), Vec::new());
     let (known, unknown): (Vec<&Row>, _) = ROWS.iter().partition(|row| file(row).exists());
@@ -100,7 +100,7 @@ pub(crate) fn write_page() -> anyhow::Result<()> {
     Ok(fs::write(PAGE, page)?)
 }
 
-/// The bars of a line, if it is the processor time of a request.
+/// Returns the bar group for a series, if it measures CPU time per request.
 fn group(row: &Row, line: &Line) -> Option<Group> {
     let part = line.what.strip_suffix("processor time")?.trim_end_matches(": ");
     let name = format!("{} {part}", row.name).trim_end().to_owned();
@@ -108,7 +108,7 @@ fn group(row: &Row, line: &Line) -> Option<Group> {
 }
 
 fn plot(groups: Vec<Group>) -> Bars {
-    let title = "processor time of a request, all members: Orrery above, etcd below";
+    let title = "CPU time per request, all members: Orrery above, etcd below";
     let entry = |name: &str, colour| Entry { name: name.to_owned(), colour, swatch: Swatch::Area };
     Bars {
         title: title.to_owned(),

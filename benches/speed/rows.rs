@@ -1,4 +1,4 @@
-//! Everything that is measured. Clusters have three members unless a title says otherwise.
+//! Benchmark scenarios. Clusters have 3 members unless the title says otherwise.
 
 mod benchmark;
 mod disk;
@@ -18,10 +18,10 @@ use futures::future::LocalBoxFuture;
 use crate::{measurement::Figure, testbed::Stage};
 use testkit::members::Setup;
 
-/// What one turn of one server gives.
+/// Metrics from one run on one server.
 type Figures = anyhow::Result<Vec<Figure>>;
 
-/// How long a row takes with all its rounds, roughly.
+/// Approximate duration of a scenario, over all rounds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Length {
     Seconds,
@@ -33,12 +33,12 @@ pub(crate) struct Row {
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
     pub(crate) length: Length,
-    /// Whether the other server has turns, too.
+    /// Whether the baseline server also runs.
     pub(crate) is_compared: bool,
     pub(crate) measure: fn(&Stage) -> LocalBoxFuture<'_, Figures>,
 }
 
-/// The rows as the command line takes and lists them.
+/// Returns the command-line parser for scenario names.
 pub(crate) fn names() -> PossibleValuesParser {
     PossibleValuesParser::new(ROWS.iter().map(|row| PossibleValue::new(row.name).help(row.title)))
 }
@@ -60,14 +60,14 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "put-compacted",
-        title: "As `put` for 40 s, with a compaction every 10 s, and one of all at the end",
+        title: "As `put` for 40 s, compacting every 10 s and fully at the end",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(requests::put_compacted(stage)),
     },
     Row {
         name: "put-alone",
-        title: "One client puts, to each member in turn",
+        title: "One client puts, round-robin across members",
         length: Length::Seconds,
         is_compared: true,
         measure: |stage| Box::pin(requests::put_alone(stage)),
@@ -88,7 +88,7 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "txn-paced",
-        title: "As `txn`, but 1,000 a second, by the clock",
+        title: "As `txn`, open loop at 1,000 requests/s",
         length: Length::Minutes,
         is_compared: true,
         measure: |stage| Box::pin(requests::txn_paced(stage)),
@@ -109,7 +109,7 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "benchmark",
-        title: "etcd's own tool puts and gets, with 1,000 clients on 100 connections",
+        title: "Puts and gets from etcd's `benchmark`, with 1,000 clients on 100 connections",
         length: Length::Minutes,
         is_compared: true,
         measure: |stage| Box::pin(benchmark::measure(stage)),
@@ -144,21 +144,21 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "expiry",
-        title: "20,000 leases with a key each end within one second",
+        title: "20,000 leases with one key each expire within 1 s",
         length: Length::Minutes,
         is_compared: true,
         measure: |stage| Box::pin(streams::expiry(stage)),
     },
     Row {
         name: "disk",
-        title: "What each of 200,000 puts writes at full load, until the members have stopped",
+        title: "Bytes written per put, for 200,000 puts at full load, including shutdown",
         length: Length::Minutes,
         is_compared: true,
         measure: |stage| Box::pin(disk::full_load(stage)),
     },
     Row {
         name: "disk-idle",
-        title: "What a put writes at 2 a second for two minutes, until the members have stopped",
+        title: "Bytes written per put at 2 puts/s for 2 minutes, including shutdown",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(disk::trickle(stage)),
@@ -172,7 +172,7 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "keys-10m",
-        title: "10 million keys of 64 + 256 B, and what requests cost against 10,000 keys",
+        title: "10 million keys of 64 + 256 B, with request cost relative to 10,000 keys",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(sizes::ten_million(stage)),
@@ -186,7 +186,7 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "members",
-        title: "What requests cost with 5 members against 3",
+        title: "Request cost with 5 members relative to 3",
         length: Length::Minutes,
         is_compared: true,
         measure: |stage| Box::pin(sizes::members(stage)),
@@ -200,29 +200,29 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "beside-compaction",
-        title: "500 puts a second while 1 million versions are compacted",
+        title: "500 puts/s while 1 million versions are compacted",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(neighbours::compaction(stage)),
     },
     Row {
         name: "beside-refill",
-        title: "500 puts a second while 300,000 keys are deleted, compacted and written again",
+        title: "500 puts/s while 300,000 keys are deleted, compacted and rewritten",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(neighbours::refill(stage)),
     },
     Row {
         name: "beside-lists",
-        title: "500 puts a second while 20 clients stream 10,000 keys of 10 KiB",
+        title: "500 puts/s while 20 clients stream 10,000 keys of 10 KiB",
         length: Length::Minutes,
         is_compared: true,
         measure: |stage| Box::pin(neighbours::lists(stage)),
     },
     Row {
         name: "heartbeat",
-        title: "130,000 nodes renew their Lease every 10 s for ten minutes, on all cores. GKE \
-                has published 13,000 a second, on Spanner",
+        title: "130,000 nodes renew their Lease every 10 s for 10 minutes, on all cores. GKE \
+             reports 13,000 writes/s on Spanner",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(kubernetes::heartbeat(stage)),
@@ -230,16 +230,16 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "cliff",
         title: "10,000 nodes; pods of 50 KB fill 1 GiB, then half are deleted, on all cores; \
-                Orrery has `--auto-disarm-nospace`. NVIDIA has published that 100,000 nodes and \
-                203,000 such pods filled EKS, which then refused even deletions",
+             Orrery runs with `--auto-disarm-nospace`. NVIDIA reports that 100,000 nodes and \
+             203,000 such pods filled EKS, which then rejected even deletes",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(kubernetes::cliff(stage)),
     },
     Row {
         name: "api-server",
-        title: "150,000 pods of 10 KB are streamed beside 1,000 writes a second, on all cores. \
-                EKS has published an objective of 30 s for a list and 1 s for a write",
+        title: "150,000 pods of 10 KB are streamed under 1,000 writes/s, on all cores. EKS \
+             publishes an objective of 30 s for a list and 1 s for a write",
         length: Length::Hours,
         is_compared: true,
         measure: |stage| Box::pin(kubernetes::api_server(stage)),

@@ -1,4 +1,4 @@
-//! Where one server has its turn: its members on their cores, and what a load costs them.
+//! Benchmark environment: starts members on pinned cores and measures their resource usage.
 
 use std::{path::PathBuf, process, time::Duration};
 
@@ -20,27 +20,27 @@ use testkit::{
     members::{Cluster, Setup},
 };
 
-/// How long a closed loop is measured, and how long it runs before that.
+/// Measurement and warm-up time of a closed loop.
 const MEASURED: Duration = Duration::from_secs(3);
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// More than any row stores.
+/// Larger than any scenario's data.
 const QUOTA_BYTES: u64 = 64 << 30;
 
 const THIS_THREAD: Pid = Pid::from_raw(0);
 
-/// How much of each row is done.
+/// Scale at which scenarios run.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Size {
-    /// As its title says
+    /// As described in the scenario's title
     Full,
-    /// The same data, for half the time
+    /// Same data, half the duration
     Brief,
-    /// Just enough to see that it runs; the figures mean nothing
+    /// Smoke test; the results are meaningless
     Trial,
 }
 
-/// Which cores are whose.
+/// CPU assignment.
 #[derive(Clone, Copy)]
 pub(crate) struct Cores {
     all: CpuSet,
@@ -49,7 +49,7 @@ pub(crate) struct Cores {
 }
 
 impl Cores {
-    /// The first core for the members and the last for the generator; an error without two.
+    /// Assigns the first core to the members and the last to the generator. Requires 2 cores.
     pub(crate) fn of_this_process() -> anyhow::Result<Cores> {
         let all = sched_getaffinity(THIS_THREAD)?;
         let mut cores = (0..CpuSet::count()).filter(|core| all.is_set(*core) == Ok(true));
@@ -60,7 +60,8 @@ impl Cores {
         Ok(Cores { all, members, generator })
     }
 
-    /// Runs something that starts members, which inherit the cores of this thread.
+    /// Runs `start` with this thread pinned to the members' cores, so that spawned members inherit
+    /// them.
     pub(crate) async fn for_members<T>(self, start: impl Future<Output = T>) -> anyhow::Result<T> {
         sched_setaffinity(THIS_THREAD, &self.members)?;
         let started = start.await;
@@ -69,23 +70,23 @@ impl Cores {
     }
 }
 
-/// What a row is given for one turn of one server.
+/// Configuration for one run of a scenario on one server.
 #[derive(Clone)]
 pub(crate) struct Stage {
     pub(crate) server: PathBuf,
-    /// etcd's tool of that name.
+    /// Path to etcd's `benchmark` tool.
     pub(crate) benchmark: PathBuf,
     pub(crate) size: Size,
     pub(crate) cores: Cores,
 }
 
 impl Stage {
-    /// How many of something there are at this size.
+    /// Scales a count to the configured size.
     pub(crate) fn count(&self, full: usize) -> usize {
         if self.size == Size::Trial { full.div_ceil(50).min(2000) } else { full }
     }
 
-    /// How long something lasts at this size.
+    /// Scales a duration to the configured size.
     pub(crate) fn time(&self, full: Duration) -> Duration {
         match self.size {
             Size::Full => full,
@@ -94,15 +95,15 @@ impl Stage {
         }
     }
 
-    /// The same stage with all cores for everybody.
+    /// Returns a copy in which members and generator share all cores.
     pub(crate) fn shared(&self) -> Stage {
         let all = self.cores.all;
         Stage { cores: Cores { all, members: all, generator: all }, ..self.clone() }
     }
 
-    /// Starts new members, and opens connections to them in turn.
+    /// Starts a new cluster and opens connections round-robin across its members.
     pub(crate) async fn start(&self, mut setup: Setup, connections: usize) -> anyhow::Result<Run> {
-        // What earlier turns have left to write must not count for this one.
+        // Flush dirty pages from earlier runs, so that they are not counted for this one.
         nix::unistd::sync();
         setup.binary.clone_from(&self.server);
         if !setup.flags.iter().any(|flag| flag.starts_with("--quota-backend-bytes")) {
@@ -110,7 +111,7 @@ impl Stage {
         }
         let (certificates, members) = (setup.certificates(), setup.data_dirs.len());
         if certificates.is_some() {
-            // Or etcd serves gRPC through Go's general web server, at several times the cost.
+            // Otherwise etcd serves gRPC through Go's `net/http`, at several times the cost.
             setup.flags.push("--listen-client-http-urls=https://127.0.0.1:0".into());
         }
         let cluster = self.cores.for_members(setup.start()).await?;
@@ -123,30 +124,30 @@ impl Stage {
     }
 }
 
-/// Running members, which end with this.
+/// A running cluster with its connections. Stopped on drop.
 pub(crate) struct Run {
     connections: Vec<Connection>,
     pub(crate) cluster: Cluster,
     stage: Stage,
 }
 
-/// What a load has cost.
+/// Metrics of one load run.
 pub(crate) struct Cost {
     pub(crate) throughput: Figure,
     pub(crate) p50: Figure,
     pub(crate) p99: Figure,
-    /// Of all members, for each request.
+    /// CPU time per request, summed over members.
     pub(crate) processor: Figure,
-    /// By all members, for each request.
+    /// Bytes written per request, summed over members.
     pub(crate) written: Figure,
     pub(crate) memory: Figure,
-    /// Near 1, the generator was the limit.
+    /// Generator CPU utilization. Near 1, the generator was the bottleneck.
     pub(crate) generator: Figure,
     pub(crate) failed: Figure,
 }
 
 impl Cost {
-    /// All that a closed loop has to show: none of its requests has failed.
+    /// Returns all metrics except `failed`, which is always 0 for a closed loop.
     pub(crate) fn figures(self) -> Vec<Figure> {
         let Cost { throughput, p50, p99, processor, written, memory, generator, failed: _ } = self;
         vec![throughput, p50, p99, processor, written, memory, generator]
@@ -154,7 +155,7 @@ impl Cost {
 }
 
 impl Run {
-    /// The connection for the request with this number.
+    /// Returns the connection for the i-th request.
     pub(crate) fn connection(&self, number: usize) -> &Connection {
         &self.connections[number % self.connections.len()]
     }
@@ -168,12 +169,12 @@ impl Run {
         self.cluster.indices().into_iter().map(|at| self.cluster.pid(at))
     }
 
-    /// Of all members, so far.
+    /// Returns the total CPU time of all members.
     pub(crate) fn processor_seconds(&self) -> anyhow::Result<f64> {
         self.pids().map(usage::processor_seconds).sum()
     }
 
-    /// Of all members, now.
+    /// Returns the total RSS of all members.
     pub(crate) fn resident_bytes(&self) -> f64 {
         self.pids().map(machine::resident_bytes).sum::<u64>() as f64
     }
@@ -182,7 +183,7 @@ impl Run {
         Disk::of(self.cluster.data_dir(0))
     }
 
-    /// What a [`load::closed`] loop costs once it is warm.
+    /// Measures a [`load::closed`] loop after a warm-up.
     pub(crate) async fn at_full_load(
         &self,
         clients: usize,
@@ -191,7 +192,7 @@ impl Run {
         self.at_full_load_for(MEASURED, clients, request).await
     }
 
-    /// The same, measured for another time than the usual one.
+    /// Like `saturate`, with a custom duration.
     pub(crate) async fn at_full_load_for(
         &self,
         time: Duration,
@@ -203,7 +204,7 @@ impl Run {
         self.cost(load::closed(clients, self.stage.time(time), &request)).await
     }
 
-    /// What any load costs; an error if none of its requests succeeds.
+    /// Measures `load`. Fails if no request succeeds.
     pub(crate) async fn cost(
         &self,
         load: impl Future<Output = anyhow::Result<Outcome>>,
@@ -213,7 +214,7 @@ impl Run {
         let mut outcome = load.await?;
         let (members, generator) = (self.processor_seconds()? - members, own()? - generator);
         let (written, done) = ((self.disk()? - disk).written_bytes, outcome.done());
-        ensure!(done > 0.0, "all {} requests have failed", outcome.failed);
+        ensure!(done > 0.0, "all {} requests failed", outcome.failed);
         let busy = generator / outcome.took.as_secs_f64();
         Ok(Cost {
             throughput: Figure::new("per second", Unit::Count, outcome.per_second()),

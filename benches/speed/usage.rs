@@ -1,4 +1,4 @@
-//! What processes and their disk have used so far, as Linux counts it.
+//! CPU and disk usage counters from Linux.
 
 use std::{fs, ops::Sub, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
@@ -9,25 +9,25 @@ use nix::{
     unistd::Pid,
 };
 
-/// The unit of a disk's counters, whatever its real sectors are.
+/// Unit of block device statistics, regardless of the real sector size.
 const SECTOR_BYTES: f64 = 512.0;
 
-/// Counters of a disk, which include what other processes do to it.
+/// Block device counters. They include I/O from other processes.
 #[derive(Clone, Copy)]
 pub(crate) struct Disk {
     pub(crate) written_bytes: f64,
-    /// How often it was told to make what it has durable.
+    /// Number of flush requests.
     pub(crate) flushes: f64,
 }
 
 impl Disk {
     /// # Errors
-    /// The path is on no block device, as in a tmpfs, where nothing is durable.
+    /// Fails if `path` is not on a block device, e.g. on tmpfs, where nothing is durable.
     pub(crate) fn of(path: &Path) -> anyhow::Result<Disk> {
         let device = path.metadata()?.dev();
         let counters = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
         let counters = fs::read_to_string(counters).with_context(|| {
-            format!("{} is on no block device: set TMPDIR to a directory that is", path.display())
+            format!("{} is not on a block device; point TMPDIR to one", path.display())
         })?;
         let field = |number| counters.split_whitespace().nth(number)?.parse::<f64>().ok();
         let (sectors, flushes) = field(6).zip(field(15)).context("Linux 5.5 or later is needed")?;
@@ -46,19 +46,19 @@ impl Sub for Disk {
     }
 }
 
-/// Ticks of all processors since the machine started.
+/// CPU ticks since boot, summed over all cores.
 #[derive(Clone, Copy)]
 pub(crate) struct Ticks {
     worked: f64,
-    /// There was work, but the host of this virtual machine ran something else.
+    /// Time this VM was runnable while the hypervisor ran something else.
     stolen: f64,
 }
 
 impl Ticks {
     /// # Errors
-    /// `/proc/stat` can't be read, or is not as Linux writes it.
+    /// Fails if `/proc/stat` cannot be read or parsed.
     pub(crate) fn now() -> anyhow::Result<Ticks> {
-        Ticks::parse(&fs::read_to_string("/proc/stat")?).context("/proc/stat has no times")
+        Ticks::parse(&fs::read_to_string("/proc/stat")?).context("invalid /proc/stat")
     }
 
     fn parse(stat: &str) -> Option<Ticks> {
@@ -68,25 +68,25 @@ impl Ticks {
         Some(Ticks { worked: user + nice + system + hard + soft, stolen })
     }
 
-    /// The part of the time that was wanted since `before` and not given, from 0 to 1.
+    /// Returns steal time since `before` as a fraction of runnable time.
     pub(crate) fn stolen_since(self, before: Ticks) -> f64 {
         let (worked, stolen) = (self.worked - before.worked, self.stolen - before.stolen);
         stolen / (worked + stolen).max(1.0)
     }
 }
 
-/// Seconds on a processor, in user space and in the kernel, of all threads of a running process.
+/// Returns the user plus system CPU time of all threads of a running process.
 pub(crate) fn processor_seconds(pid: u32) -> anyhow::Result<f64> {
     let clock = clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?;
     Ok(Duration::from(clock.now()?).as_secs_f64())
 }
 
-/// Bytes of the page cache that a process and its ended children have made dirty: what `iotop`
-/// shows. The cache counts in folios, which may be much larger than what the disk is sent.
+/// Returns the page cache bytes dirtied by a process and its reaped children, as shown by `iotop`.
+/// Accounting is per folio, so this may far exceed the bytes sent to disk.
 pub(crate) fn dirtied_bytes(pid: u32) -> anyhow::Result<f64> {
     let counters = fs::read_to_string(format!("/proc/{pid}/io"))?;
     let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    Ok(bytes.context("the kernel does not count what processes write")?.parse()?)
+    Ok(bytes.context("kernel has no per-process I/O accounting")?.parse()?)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Entries of the Raft log for benchmarks, and a store that they fill.
+//! Builds Raft log entries and preloaded stores for the microbenchmarks.
 
 use base::{
     proto::{
@@ -15,7 +15,7 @@ use server::{
 
 pub(crate) const VALUE_BYTES: usize = 256;
 
-/// A state machine with the log that it gets.
+/// A state machine and its next log index.
 pub(crate) struct Machine {
     pub(crate) state: StateMachine,
     next_index: u64,
@@ -26,7 +26,7 @@ impl Machine {
         Machine { state, next_index: 1 }
     }
 
-    /// The next entries of the log, one for each operation.
+    /// Wraps each operation in the next log entry.
     pub(crate) fn entries(&mut self, operations: impl Iterator<Item = Operation>) -> Vec<Entry> {
         let entries = operations.map(|operation| {
             let id = LogId { term: 1, node: 1, index: self.next_index };
@@ -41,7 +41,7 @@ impl Machine {
         self.state.apply(entries).unwrap()
     }
 
-    /// Puts the keys with these numbers, a thousand at a time.
+    /// Puts the given keys in batches of 1,000.
     pub(crate) fn fill(&mut self, keys: impl Iterator<Item = u64>) {
         let keys: Vec<u64> = keys.collect();
         for keys in keys.chunks(1000) {
@@ -50,8 +50,8 @@ impl Machine {
         }
     }
 
-    /// Puts the keys up to `keys` into one file, and every fifth again: into two newer files, and
-    /// into memory.
+    /// Writes `0..keys` to one SST file, then overwrites every fifth key across two newer files and
+    /// the memtable.
     pub(crate) fn fill_layers(&mut self, storage: &Storage, keys: u64) {
         self.fill(0..keys);
         storage.flush().unwrap();
@@ -72,12 +72,12 @@ pub(crate) fn put_request(key: u64) -> PutRequest {
     PutRequest { key: name(key), value: value(key), ..PutRequest::default() }
 }
 
-/// A key as Kubernetes has them: long, with a beginning that all share.
+/// Returns a Kubernetes-style key with a long common prefix.
 pub(crate) fn name(key: u64) -> Bytes {
     format!("/registry/pods/default/pod-{key:012}").into()
 }
 
-/// Bytes that do not compress to nothing.
+/// Returns an incompressible value.
 fn value(key: u64) -> Bytes {
     let mut seed = key;
     let words = (0..VALUE_BYTES / 8).flat_map(|_| {
@@ -87,7 +87,7 @@ fn value(key: u64) -> Bytes {
     words.collect::<Vec<u8>>().into()
 }
 
-/// Numbers in an order that looks random but is the same in every run (splitmix64).
+/// Deterministic pseudo-random permutation (splitmix64).
 pub(crate) fn scattered(number: u64) -> u64 {
     let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,5 +1,5 @@
-//! The processor time of the thread that measures: what else runs on the machine, and RocksDB's own
-//! threads, leave it alone.
+//! Criterion measurement of thread CPU time, which excludes other processes and RocksDB's
+//! background threads.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(crate) struct CpuTime;
 
 static WALL_TIME: WallTime = WallTime;
 
-/// A benchmark that measures so.
+/// Returns a `Criterion` that measures thread CPU time.
 pub(crate) fn criterion() -> Criterion<CpuTime> {
     Criterion::default().with_measurement(CpuTime)
 }

@@ -1,9 +1,9 @@
-//! What the fuzz targets share: the decoders of the server, compiled from its own files, and what
-//! is expected of them. A file that only one target needs is included by that target.
+//! Shared code of the fuzz targets: the server's decoders, included by path, and their invariants.
+//! A file used by only one target is included by that target.
 
 #[path = "../../src/server"]
 #[allow(dead_code, unused_imports, reason = "only the decoding is used here")]
-#[allow(unfulfilled_lint_expectations, reason = "the server has lints that are not on here")]
+#[allow(unfulfilled_lint_expectations, reason = "the server enables additional lints")]
 mod source {
     pub(crate) mod raft {
         pub(crate) mod frame;
@@ -39,5 +39,5 @@ pub mod seeds;
 mod stand_in;
 pub mod targets;
 
-// Under the names by which the server's files know each other.
+// Makes the `crate::` paths in the server's files resolve.
 use source::{grpc, lease, node, raft, settings};

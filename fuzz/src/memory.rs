@@ -1,4 +1,4 @@
-//! A bound on what decoding may allocate: what asks for more ends the run as a finding.
+//! Allocation limit for decoders. Exceeding it aborts the run, which the fuzzer reports as a crash.
 
 use std::{alloc::System, panic};
 
@@ -7,20 +7,20 @@ use cap::Cap;
 #[global_allocator]
 static ALLOCATOR: Cap<System> = Cap::new(System, usize::MAX);
 
-/// Runs `decode`, which may at no time hold more than this many bytes beyond what is held now.
+/// Runs `decode`, limiting its peak additional allocation to `bytes_max`.
 pub(crate) fn bounded<T>(bytes_max: usize, decode: impl FnOnce() -> T) -> T {
     let limit = ALLOCATOR.allocated() + bytes_max;
-    ALLOCATOR.set_limit(limit).expect("the limit is above what is allocated");
+    ALLOCATOR.set_limit(limit).expect("limit exceeds current usage");
     let result = decode();
-    ALLOCATOR.set_limit(usize::MAX).expect("there is no greater number");
+    ALLOCATOR.set_limit(usize::MAX).expect("limit exceeds current usage");
     result
 }
 
-/// Lifts the bound when an expectation is broken, so that there is room to say so.
+/// Lifts the limit on panic, so that the panic handler can allocate.
 pub fn lift_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        ALLOCATOR.set_limit(usize::MAX).expect("there is no greater number");
+        ALLOCATOR.set_limit(usize::MAX).expect("limit exceeds current usage");
         report(info);
     }));
 }

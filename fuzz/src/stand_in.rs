@@ -1,17 +1,17 @@
-//! In place of modules that know of the whole server, as little of them as the gate needs.
+//! Minimal stubs for modules that would otherwise pull in the whole server.
 
-/// The longest time to live, which the check of a request compares with.
+/// The maximum TTL, used by request validation.
 pub(crate) mod lease {
     use std::time::Duration;
 
     pub(crate) const TTL_MAX: Duration = Duration::from_secs(9_000_000_000);
 }
 
-/// Who asks, and that nobody is refused for it.
+/// Caller identity types. No caller is ever rejected.
 pub(crate) mod node {
     use std::sync::Arc;
 
-    /// There is none.
+    /// Uninhabited: the stub never fails.
     #[derive(Debug)]
     pub(crate) enum Error {}
 
@@ -24,7 +24,7 @@ pub(crate) mod node {
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    #[allow(dead_code, reason = "the gate knows them all")]
+    #[allow(dead_code, reason = "matched by the server's code")]
     pub(crate) enum Serves {
         Everybody,
         AsLearner,
@@ -41,7 +41,7 @@ pub(crate) mod node {
     }
 }
 
-/// No listener has one.
+/// Never set on any listener.
 #[derive(Clone, Copy)]
 pub(crate) struct ListenerDefault;
 
@@ -50,13 +50,13 @@ pub(crate) mod kv {
 
     pub(crate) type Messages = futures::stream::Empty<Result<RangeStreamResponse, tonic::Status>>;
 
-    /// No response lacks keys.
+    /// Responses are always complete.
     pub(crate) mod large_response {
         pub(crate) use std::convert::identity as completed;
     }
 }
 
-/// Answers are encoded where they are.
+/// Encodes responses inline instead of offloading.
 pub(crate) mod offload {
     pub(crate) fn encoded(response: axum::response::Response) -> axum::response::Response {
         response
@@ -113,7 +113,7 @@ pub(crate) mod metrics {
     }
 }
 
-/// Refusals as statuses, without etcd's codes and texts.
+/// Converts rejections to statuses, without etcd's codes and messages.
 pub(crate) mod status {
     use tonic::{Code, Status};
 
@@ -149,7 +149,7 @@ pub(crate) mod status {
     }
 }
 
-/// Nothing is told of calls.
+/// No-op request logging.
 pub(crate) mod stats {
     use std::{net::SocketAddr, time::Duration};
 
@@ -166,7 +166,7 @@ pub(crate) mod stats {
     }
 }
 
-/// An object store in memory whose objects are not encrypted.
+/// An in-memory object store without encryption.
 pub(crate) mod backup {
     use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,6 +1,6 @@
-//! One module for each target: what it does with an input, and what must hold then.
+//! Fuzz targets, one module each, with their input format and invariants.
 //!
-//! A broken expectation is a panic, which the engine takes for a finding.
+//! A violated invariant panics, which the fuzzer reports as a crash.
 
 pub mod authority;
 pub mod backup;
@@ -16,13 +16,13 @@ pub mod request;
 
 use crate::{memory, seeds};
 
-/// What a target does before its first input.
+/// Initializes a target before its first input.
 pub fn start(seeds: fn() -> Vec<Vec<u8>>) {
     memory::lift_on_panic();
     seeds::provide(seeds);
 }
 
-/// Takes settings off the front of an input; zeros when there are no more.
+/// Cursor over a fuzz input. Yields zeros once the input is exhausted.
 pub(crate) struct Script<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Script<'a> {
@@ -36,7 +36,7 @@ impl<'a> Script<'a> {
         *first
     }
 
-    /// This many bytes, or all that are left.
+    /// Takes up to `count` bytes.
     pub(crate) fn bytes(&mut self, count: usize) -> &'a [u8] {
         let (first, rest) = self.0.split_at(count.min(self.0.len()));
         self.0 = rest;

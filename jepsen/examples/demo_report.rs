@@ -1,5 +1,5 @@
-//! Writes a report of a run that never happened, with everything that a report can show:
-//! `cargo run -p orrery-jepsen --example demo_report -- DIRECTORY`.
+//! Renders a synthetic run that exercises every report feature: `cargo run -p orrery-jepsen
+//! --example demo_report -- DIRECTORY`.
 
 use std::{fs, path::PathBuf};
 
@@ -18,24 +18,24 @@ const LENGTH: u64 = 60;
 const MEMBERS: usize = 5;
 const CLIENTS: u64 = 12;
 
-/// Name, members, what was done, from and to in seconds, whether it hit the leader.
+/// Name, members, description, start and end in seconds, and whether it hit the leader.
 type Plan = (&'static str, &'static [usize], &'static str, f64, f64, bool);
 
 const PLAN: [Plan; 10] = [
     ("kill", &[0], "SIGKILL to the leader, started again after 4 s", 5.0, 9.0, true),
-    ("partition-leader", &[2], "member 2 hears nobody and nobody hears it", 14.0, 19.0, true),
+    ("partition-leader", &[2], "member 2 isolated from all peers", 14.0, 19.0, true),
     ("pause", &[1, 3], "SIGSTOP to two followers", 17.0, 22.0, false),
     ("packet-loss", &[0, 1, 2, 3, 4], "30 % of packets between members", 26.0, 32.0, false),
     ("clock-jump", &[4], "4 h forward, then back", 30.0, 33.0, false),
     ("compact", &[], "compaction at revision 3,120", 24.0, 24.0, false),
     ("defragment", &[3], "defragmentation of member 3", 35.0, 35.0, false),
-    ("disk-full", &[2], "no room left on the volume of member 2", 37.0, 42.0, false),
-    ("power-loss", &[1], "what was not synced of member 1 is gone", 45.0, 48.5, true),
-    ("remove-member", &[4], "member 4 removed, and added anew", 51.0, 54.0, false),
+    ("disk-full", &[2], "volume of member 2 is full", 37.0, 42.0, false),
+    ("power-loss", &[1], "member 1 lost its unsynced writes", 45.0, 48.5, true),
+    ("remove-member", &[4], "member 4 removed and re-added", 51.0, 54.0, false),
 ];
 
 fn main() -> Result<()> {
-    let directory = std::env::args().nth(1).map(PathBuf::from).context("which directory?")?;
+    let directory = std::env::args().nth(1).map(PathBuf::from).context("missing DIRECTORY")?;
     fs::create_dir_all(&directory)?;
     let history = history();
     let links = Links {
@@ -52,7 +52,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// A matrix of runs that were all much like the one, some of them of etcd.
+/// Builds a matrix of variations on `history`, including some etcd runs.
 fn cells(history: &History) -> Vec<Cell> {
     let mut random = StdRng::seed_from_u64(7);
     let mut cells = Vec::new();
@@ -133,7 +133,7 @@ fn fault((name, members, detail, from, to, leader): &Plan) -> Fault {
     }
 }
 
-/// Whether a member is cut off at a time, and whether clients have no leader then.
+/// Returns whether `member` is unreachable at time `at`, and whether the cluster is leaderless.
 fn hurt(at: f64, member: usize) -> (bool, bool) {
     let during = |(name, members, _, from, to, _): &&Plan| {
         (*from..*to).contains(&at)

@@ -1,9 +1,9 @@
-//! How members are reached: without encryption, or with certificates and as a user.
+//! Connections to members, either in plaintext or with mutual TLS and authentication.
 //!
-//! A process does one run, so security, like the members' addresses, is set once per process. In a
-//! secure run members require certificates from clients and from each other, and authentication is
-//! on. The operator is `root` by the name in its certificate, which needs no quorum; clients log in
-//! with a password, and again whenever a member no longer knows their token.
+//! A process executes one run, so security settings are process-global, like member addresses. In a
+//! secure run, members require client and peer certificates, and authentication is enabled. The
+//! operator authenticates as `root` by certificate name, which needs no quorum. Clients log in with
+//! a password, and again whenever their token is rejected.
 
 use std::{
     fs,
@@ -41,32 +41,34 @@ use crate::{history::MemberIndex, world::network};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// More members than any run has.
+/// Upper bound on the number of members.
 const HOSTS: MemberIndex = 10;
 
 const YEARS: u32 = 1;
 
-/// The user that the operator's certificate names, without which authentication can't be enabled.
+/// User named in the operator's certificate. Must exist before authentication can be enabled.
 const ROOT: &str = "root";
 
-/// The user that clients log in as; its role and its password are the same word.
+/// User name, role and password of workload clients.
 const CLIENT: &str = "client";
 
-/// Low: clients log in often, and no password here is worth guessing.
+/// Low, because clients log in often and these are test passwords.
 const BCRYPT_COST: u32 = 4;
 
 static SECURE: OnceLock<Secure> = OnceLock::new();
 
-/// The identities that members are shown.
+/// Client-side TLS identities.
 struct Secure {
     operator: ClientTlsConfig,
-    /// Its certificate names no user.
+    /// This certificate does not name a user.
     client: ClientTlsConfig,
 }
 
-/// Makes certificates below a directory, to be used from now on. Returns the members' flags.
+/// Generates certificates under `directory` and enables TLS for this process. Returns the member
+/// flags.
 ///
-/// # Errors They can't be written.
+/// # Errors
+/// Fails if the certificates cannot be written.
 pub fn secure(directory: &Path) -> Result<Vec<String>> {
     let dir = directory.join("certs");
     fs::create_dir_all(&dir)?;
@@ -80,8 +82,8 @@ pub fn secure(directory: &Path) -> Result<Vec<String>> {
         Ok(ClientTlsConfig::new().ca_certificate(trusted).identity(identity))
     };
     let secure = Secure { operator: shown_as(ROOT)?, client: shown_as("nobody")? };
-    // A second run in this process would go on with the certificates of the first.
-    SECURE.set(secure).ok().context("there was a secure run already")?;
+    // A second run in this process would keep using the first run's certificates.
+    SECURE.set(secure).ok().context("TLS is already configured")?;
     let file = |name: &str| dir.join(name).display().to_string();
     let flags = ["", "peer-"].into_iter().flat_map(|prefix| {
         [
@@ -94,9 +96,10 @@ pub fn secure(directory: &Path) -> Result<Vec<String>> {
     Ok(flags.chain([format!("--bcrypt-cost={BCRYPT_COST}")]).collect())
 }
 
-/// Makes the users and turns authentication on.
+/// Creates the users and enables authentication.
 ///
-/// # Errors A member refuses.
+/// # Errors
+/// Fails if the member rejects a request.
 pub async fn enable_authentication(through: MemberIndex) -> Result<()> {
     let mut auth = AuthClient::new(operator(through));
     for name in [ROOT, CLIENT].map(str::to_owned) {
@@ -107,7 +110,7 @@ pub async fn enable_authentication(through: MemberIndex) -> Result<()> {
         auth.role_add(AuthRoleAddRequest { name }).await?;
         auth.user_grant_role(AuthUserGrantRoleRequest { user, role }).await?;
     }
-    // Every key; only what needs root is left out.
+    // Grant access to all keys. Root-only operations remain denied.
     let perm_type = permission::Type::Readwrite as i32;
     let perm = Some(Permission { perm_type, key: "\0".into(), range_end: "\0".into() });
     let name = CLIENT.to_owned();
@@ -116,12 +119,12 @@ pub async fn enable_authentication(through: MemberIndex) -> Result<()> {
     Ok(())
 }
 
-/// Where a member listens for clients.
+/// Returns a member's client URL.
 pub(crate) fn client_url(member: MemberIndex) -> String {
     format!("{}://{}:2379", scheme(), network::address(member))
 }
 
-/// Where a member listens for its peers.
+/// Returns a member's peer URL.
 pub(crate) fn peer_url(member: MemberIndex) -> String {
     format!("{}://{}:2380", scheme(), network::address(member))
 }
@@ -130,29 +133,29 @@ fn scheme() -> &'static str {
     if SECURE.get().is_some() { "https" } else { "http" }
 }
 
-/// A client's connection, made when first needed, and again when it was lost.
+/// Returns a workload client's connection. Connects lazily and reconnects automatically.
 pub(crate) fn client(member: MemberIndex) -> Connection {
     let secure = SECURE.get();
     let token = secure.map(|_| Token::default());
     Connection { channel: channel(member, secure.map(|secure| &secure.client)), token }
 }
 
-/// The same for the operator.
+/// Like [`client`], with the operator's identity.
 pub(crate) fn operator(member: MemberIndex) -> Channel {
     channel(member, SECURE.get().map(|secure| &secure.operator))
 }
 
 fn channel(member: MemberIndex, tls: Option<&ClientTlsConfig>) -> Channel {
-    let endpoint = Endpoint::from_shared(client_url(member)).expect("an address makes a URL");
+    let endpoint = Endpoint::from_shared(client_url(member)).expect("URL is valid");
     let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
     let endpoint = match tls {
-        Some(tls) => endpoint.tls_config(tls.clone()).expect("we made these certificates"),
+        Some(tls) => endpoint.tls_config(tls.clone()).expect("certificates are valid"),
         None => endpoint,
     };
     endpoint.connect_lazy()
 }
 
-/// A channel whose requests carry a token in a secure run. Clones share the token.
+/// A channel that attaches an auth token in secure runs. Clones use the same token.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     channel: Channel,
@@ -167,7 +170,7 @@ impl Token {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The token; logs in when there is none.
+    /// Returns the cached token, logging in if there is none.
     async fn get(&self, channel: &Channel) -> Result<HeaderValue, Status> {
         if let Some(token) = self.held().clone() {
             return Ok(token);
@@ -175,9 +178,9 @@ impl Token {
         let (name, password) = (CLIENT.to_owned(), CLIENT.to_owned());
         let mut auth = AuthClient::new(channel.clone());
         let answer = auth.authenticate(AuthenticateRequest { name, password }).await;
-        // The request that needs the token was not sent, however logging in failed.
+        // Any login failure is definite: the actual request was never sent.
         let answer = answer
-            .map_err(|status| Status::unauthenticated(format!("not come in: {status}")))?
+            .map_err(|status| Status::unauthenticated(format!("login failed: {status}")))?
             .into_inner();
         let token = HeaderValue::try_from(answer.token);
         let token = token.map_err(|error| Status::unauthenticated(error.to_string()))?;
@@ -186,8 +189,8 @@ impl Token {
     }
 }
 
-/// A restarted member does not know the tokens that it issued; locks and elections report that with
-/// another code.
+/// Returns whether the token was rejected, as happens after a member restart. Matches on the
+/// message because the lock and election services use a different status code.
 fn has_ended(answer: &HeaderMap) -> bool {
     let text = answer.get("grpc-message").map(|text| String::from_utf8_lossy(text.as_bytes()));
     text.is_some_and(|text| text.replace("%20", " ").contains("invalid auth token"))

@@ -1,4 +1,4 @@
-//! What an operator asks members: which one leads, how far they are, what they hold.
+//! Admin RPCs used by the harness: status, hashes, maintenance and membership changes.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +16,10 @@ use crate::{
     history::MemberIndex,
 };
 
-/// A member that does not answer within this time is taken to be down.
+/// A member that does not respond within this time is considered down.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Longer than any of an operator's steps takes in a healthy cluster.
+/// Longer than any admin RPC takes on a healthy cluster.
 const WORK: Duration = Duration::from_secs(10);
 
 const POLL: Duration = Duration::from_millis(50);
@@ -27,10 +27,10 @@ const POLL: Duration = Duration::from_millis(50);
 pub async fn status(member: MemberIndex) -> Result<StatusResponse> {
     let mut client = MaintenanceClient::new(operator(member));
     let answer = timeout(PATIENCE, client.status(StatusRequest {})).await;
-    Ok(answer.context("no answer in time")??.into_inner())
+    Ok(answer.context("timed out")??.into_inner())
 }
 
-/// The member that claims to lead; of several, the one in the newest term.
+/// Returns the member that claims leadership in the highest term.
 pub async fn leader(members: &[MemberIndex]) -> Option<MemberIndex> {
     let asked = members.iter().map(|at| async move { (*at, status(*at).await) });
     let answers = futures::future::join_all(asked).await;
@@ -44,7 +44,8 @@ pub async fn leader(members: &[MemberIndex]) -> Option<MemberIndex> {
 
 /// Waits for a leader.
 ///
-/// # Errors There is none in time.
+/// # Errors
+/// Fails if there is none within `deadline`.
 pub async fn some_leader(members: &[MemberIndex], deadline: Duration) -> Result<MemberIndex> {
     let begin = Instant::now();
     while begin.elapsed() < deadline {
@@ -53,31 +54,31 @@ pub async fn some_leader(members: &[MemberIndex], deadline: Duration) -> Result<
         }
         sleep(POLL).await;
     }
-    bail!("no member leads after {deadline:?}")
+    bail!("no leader after {deadline:?}")
 }
 
-/// The current revision, by a linearizable read at this member.
+/// Returns the current revision, using a linearizable read on `member`.
 pub async fn revision(member: MemberIndex) -> Result<i64> {
     let mut client = KvClient::new(operator(member));
     let request = RangeRequest { key: "\0".into(), ..Default::default() };
-    let answer = timeout(WORK, client.range(request)).await.context("no answer in time")??;
+    let answer = timeout(WORK, client.range(request)).await.context("timed out")??;
     Ok(answer.into_inner().header.unwrap_or_default().revision)
 }
 
 pub async fn hash(member: MemberIndex, revision: i64) -> Result<HashKvResponse> {
     let mut client = MaintenanceClient::new(operator(member));
     let answer = timeout(WORK, client.hash_kv(HashKvRequest { revision })).await;
-    Ok(answer.context("no answer in time")??.into_inner())
+    Ok(answer.context("timed out")??.into_inner())
 }
 
 pub async fn defragment(member: MemberIndex) -> Result<()> {
     let mut client = MaintenanceClient::new(operator(member));
     let answer = timeout(WORK, client.defragment(DefragmentRequest {})).await;
-    answer.context("no answer in time")??;
+    answer.context("timed out")??;
     Ok(())
 }
 
-/// Reads a whole snapshot, as a backup does; returns its size in bytes.
+/// Downloads a full snapshot and returns its size in bytes.
 pub async fn snapshot(member: MemberIndex) -> Result<u64> {
     let mut client = MaintenanceClient::new(operator(member));
     let read = async {
@@ -88,42 +89,43 @@ pub async fn snapshot(member: MemberIndex) -> Result<u64> {
         }
         anyhow::Ok(bytes)
     };
-    timeout(WORK, read).await.context("no end in time")?
+    timeout(WORK, read).await.context("timed out")?
 }
 
-/// Hands leadership from one member to another.
+/// Transfers leadership.
 pub async fn move_leader(from: MemberIndex, to: MemberIndex) -> Result<()> {
     let target_id = id(to).await?;
     let mut client = MaintenanceClient::new(operator(from));
     let answer = timeout(WORK, client.move_leader(MoveLeaderRequest { target_id })).await;
-    answer.context("no answer in time")??;
+    answer.context("timed out")??;
     Ok(())
 }
 
 async fn id(member: MemberIndex) -> Result<u64> {
-    Ok(status(member).await?.header.context("status has a header")?.member_id)
+    Ok(status(member).await?.header.context("missing header")?.member_id)
 }
 
 pub async fn members(through: MemberIndex) -> Result<Vec<Member>> {
     let mut client = ClusterClient::new(operator(through));
     let request = MemberListRequest { linearizable: true };
     let answer = timeout(WORK, client.member_list(request)).await;
-    Ok(answer.context("no answer in time")??.into_inner().members)
+    Ok(answer.context("timed out")??.into_inner().members)
 }
 
-/// Removes a member, as soon as the others consider the cluster healthy enough.
+/// Removes a member, retrying until the cluster is healthy enough to allow it.
 ///
-/// # Errors They do not in time.
+/// # Errors
+/// Fails if no attempt succeeds within `deadline`.
 pub async fn remove(through: MemberIndex, id: u64, deadline: Duration) -> Result<()> {
     let begin = Instant::now();
     let mut client = ClusterClient::new(operator(through));
     loop {
         let error = match timeout(WORK, client.member_remove(MemberRemoveRequest { id })).await {
             Ok(Ok(_)) => return Ok(()),
-            // The answer to an earlier attempt was lost.
+            // An earlier attempt succeeded, but its response was lost.
             Ok(Err(status)) if status.code() == tonic::Code::NotFound => return Ok(()),
             Ok(Err(status)) => status.message().to_owned(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
         if begin.elapsed() > deadline {
             bail!("not removed after {deadline:?}: {error}");
@@ -132,10 +134,10 @@ pub async fn remove(through: MemberIndex, id: u64, deadline: Duration) -> Result
     }
 }
 
-/// Adds a learner at its peer URL, as soon as the others consider the cluster healthy enough.
-/// Returns its id.
+/// Adds a learner, retrying while the cluster is unhealthy. Returns its ID.
 ///
-/// # Errors They do not in time, or refuse it.
+/// # Errors
+/// Fails on timeout or on any other rejection.
 pub async fn add_learner(
     through: MemberIndex,
     member: MemberIndex,
@@ -147,12 +149,12 @@ pub async fn add_learner(
     let request = MemberAddRequest { peer_ur_ls: vec![url], is_learner: true };
     loop {
         let answer = timeout(WORK, client.member_add(request.clone())).await;
-        match answer.context("no answer in time")? {
+        match answer.context("timed out")? {
             Ok(answer) => {
                 let added = answer.into_inner().member;
-                return Ok(added.context("the new member is in the answer")?.id);
+                return Ok(added.context("response has no member")?.id);
             }
-            // Refused before anything was done: some member has not been connected for long enough.
+            // Rejected without effect: some member has not been connected long enough.
             Err(status)
                 if status.message().ends_with("unhealthy cluster")
                     && begin.elapsed() < deadline =>
@@ -164,9 +166,10 @@ pub async fn add_learner(
     }
 }
 
-/// Gives a learner its vote as soon as the leader finds it ready.
+/// Promotes a learner, retrying until it has caught up.
 ///
-/// # Errors It is not ready in time.
+/// # Errors
+/// Fails if no attempt succeeds within `deadline`.
 pub async fn promote(through: MemberIndex, id: u64, deadline: Duration) -> Result<()> {
     let begin = Instant::now();
     let mut client = ClusterClient::new(operator(through));
@@ -174,7 +177,7 @@ pub async fn promote(through: MemberIndex, id: u64, deadline: Duration) -> Resul
         let error = match timeout(WORK, client.member_promote(MemberPromoteRequest { id })).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(status)) => status.message().to_owned(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
         if begin.elapsed() > deadline {
             bail!("not promoted after {deadline:?}: {error}");

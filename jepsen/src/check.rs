@@ -1,4 +1,4 @@
-//! Checkers: each reads a history and says what it found, with the proof in words.
+//! Checkers. Each analyzes a history and returns a verdict with evidence.
 
 pub mod bank;
 pub mod counter;
@@ -23,29 +23,29 @@ use crate::{history::History, workload::Workload};
 
 pub(crate) use findings::Findings;
 
-/// What a checker found.
+/// Result of one checker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checked {
-    /// The checker: "replay", "linearizable".
+    /// Checker name, e.g. "replay" or "linearizable".
     pub name: String,
     pub verdict: Verdict,
-    /// How many operations, reads or events it looked at: a check of nothing is no check.
+    /// Number of operations, reads or events examined. Exposes vacuous passes.
     pub checked: u64,
-    /// What it measured, a line each.
+    /// Statistics, one per line.
     pub notes: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     Valid,
-    /// Undecided, or nothing happened that could have shown a fault; with the reason. Not a pass.
+    /// Undecided, or the run could not have exposed a bug. Holds the reason. Not a pass.
     Unknown(String),
-    /// A promise was broken; with the proof.
+    /// A guarantee was violated. Holds the evidence.
     Violated(String),
 }
 
 impl Verdict {
-    /// The worse of the two.
+    /// Returns the worse of the two verdicts.
     pub fn and(self, other: Verdict) -> Verdict {
         match (self, other) {
             (violated @ Verdict::Violated(_), _) | (_, violated @ Verdict::Violated(_)) => violated,
@@ -55,7 +55,7 @@ impl Verdict {
     }
 }
 
-/// Runs the checks that every run must pass, and those of its workload.
+/// Runs the common checkers and those of `workload`.
 pub fn all(history: &History, workload: Workload) -> Vec<Checked> {
     let mut checked = vec![replay::check(history), watch::check(history)];
     match workload {
@@ -67,12 +67,12 @@ pub fn all(history: &History, workload: Workload) -> Vec<Checked> {
         Workload::Bank => checked.push(bank::check(history)),
         Workload::Lease => checked.push(lease::check(history)),
         Workload::LockFenced => checked.push(lock::check(history)),
-        // The point of this workload is that this check is violated.
+        // This workload is expected to fail its check.
         Workload::LockUnfenced => checked.push(lock::check_unfenced(history)),
         Workload::Session => checked.push(session::check(history)),
         Workload::Serializable => checked.push(session::check_serializable(history)),
         Workload::Election => checked.push(election::check(history)),
-        // Replay and watch check these.
+        // Covered by the replay and watch checkers.
         Workload::Mix | Workload::Watch => {}
     }
     checked.extend(invariants::check(history));

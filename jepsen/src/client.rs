@@ -1,4 +1,4 @@
-//! A client of one member: sends a request, notes it with its answer, and never sends it twice.
+//! Workload client: sends requests to one member and records each call. Never retries.
 
 use std::{error::Error, time::Duration};
 
@@ -19,19 +19,19 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Longer than an answer takes when nothing is broken, shorter than a fault.
+/// Longer than a healthy response time, shorter than a typical fault.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the lock and election services answer a client that no longer has what it had.
+/// Definite errors from the lock and election services when the session or leadership is gone.
 const LOST: [&str; 3] = ["mutex: session is expired", "election: not leader", NO_LEADER];
 
-/// The answer to a question about the leader while there is none.
+/// Error returned by `Leader` when there is no leader.
 pub(crate) const NO_LEADER: &str = "election: no leader";
 
-/// Why there is no answer.
+/// Error of a failed call.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Failed {
-    /// The request certainly had no effect.
+    /// The request definitely had no effect.
     Surely(Failure),
     /// The request may have had an effect.
     Perhaps(Failure),
@@ -52,7 +52,7 @@ impl Failed {
     }
 }
 
-/// A process of the run, at one member.
+/// A Jepsen process connected to one member.
 #[derive(Debug)]
 pub struct Client {
     recorder: Recorder,
@@ -80,20 +80,21 @@ impl Client {
         self.recorder.now()
     }
 
-    /// For requests that wait by their nature.
+    /// Overrides the timeout, for blocking requests.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
 
-    /// Goes on at another member, as the same process.
+    /// Switches to another member, keeping the process ID.
     pub fn move_to(&mut self, member: MemberIndex) {
         self.member = member;
         self.connection = access::client(member);
     }
 
-    /// Sends one request and waits for its answer. The outcome goes into the history.
+    /// Sends one request and records its outcome in the history.
     ///
-    /// # Errors It failed; whether it had an effect may be unknown.
+    /// # Errors
+    /// Fails with a definite or indeterminate error if the request does not succeed.
     pub async fn call<A>(&mut self, request: impl Into<Request>) -> Result<A, Failed>
     where
         A: TryFrom<Answer>,
@@ -102,7 +103,7 @@ impl Client {
         let began = self.now();
         let answered = tokio::time::timeout(self.timeout, self.send(request.clone())).await;
         let answered = answered.unwrap_or_else(|_| {
-            Err(Status::deadline_exceeded(format!("no answer within {:?}", self.timeout)))
+            Err(Status::deadline_exceeded(format!("timed out after {:?}", self.timeout)))
         });
         let outcome = match answered {
             Ok(answer) => Outcome::Ok(answer),
@@ -126,7 +127,7 @@ impl Client {
         match outcome {
             Outcome::Ok(answer) => answer.try_into().map_err(|_| {
                 let code = "Internal".to_owned();
-                Failed::Perhaps(Failure { code, message: "an answer of another kind".to_owned() })
+                Failed::Perhaps(Failure { code, message: "wrong response type".to_owned() })
             }),
             Outcome::Fail(failure) => Err(Failed::Surely(failure)),
             Outcome::Info(failure) => {
@@ -136,7 +137,7 @@ impl Client {
         }
     }
 
-    /// The process that a step belongs to: take it before the step's first call.
+    /// Returns the process ID. Read it before an op's first call, which may change it.
     pub fn process(&self) -> Process {
         self.process
     }
@@ -156,7 +157,7 @@ impl Client {
             Request::Put(it) => kv().put(it).await?.into_inner().into(),
             Request::DeleteRange(it) => kv().delete_range(it).await?.into_inner().into(),
             Request::Txn(it) => kv().txn(it).await?.into_inner().into(),
-            // Only root may compact, where there are users.
+            // With authentication enabled, only root may compact.
             Request::Compact(it) => {
                 let mut kv = KvClient::new(access::operator(self.member));
                 kv.compact(it).await?.into_inner().into()
@@ -164,7 +165,7 @@ impl Client {
             Request::LeaseGrant(it) => lease().lease_grant(it).await?.into_inner().into(),
             Request::LeaseRevoke(it) => lease().lease_revoke(it).await?.into_inner().into(),
             Request::LeaseKeepAlive(it) => {
-                // The stream stays open on our side until there is an answer.
+                // Keep the request stream open until the response arrives.
                 let requests = futures::StreamExt::chain(stream::iter([it]), stream::pending());
                 let mut answers = lease().lease_keep_alive(requests).await?.into_inner();
                 let answer = answers.message().await?;
@@ -216,10 +217,10 @@ fn only_reads(request: &Request) -> bool {
     }
 }
 
-/// Whether the server refused the request for what it is, or it was never sent.
+/// Returns whether the request was definitely rejected or never sent.
 fn had_no_effect(status: &Status) -> bool {
     match status.code() {
-        // Of these, etcd may have carried out only what it refuses for lack of space.
+        // etcd may have applied a request that it fails with "space exceeded".
         Code::ResourceExhausted => !status.message().contains("space exceeded"),
         Code::InvalidArgument
         | Code::NotFound

@@ -1,4 +1,4 @@
-//! The members' processes: each in its network, on its disk, under its clock.
+//! Manages member processes, each with its own network namespace, disk and clock.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -21,33 +21,33 @@ use crate::{
     world::{World, network},
 };
 
-/// What a server logs when it is ready for clients.
+/// Log line that signals readiness.
 const READY: &str = "ready to serve client requests";
 
-/// Longer than a member takes to stop cleanly, including the handover of leadership.
+/// Upper bound on a graceful shutdown, including leadership transfer.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// Seconds between the origins of members' monotonic clocks: code that compares two of them fails.
+/// Offset between members' monotonic clocks, in seconds. Exposes code that compares them.
 const CLOCK_BASES_APART: u64 = 100_000;
 
 pub struct Cluster {
     pub world: World,
     pub server: Server,
-    /// The library that shifts a member's wall clock, if it is built.
+    /// Path to the clock shim library, if built.
     clock_shim: Option<PathBuf>,
     members: Vec<Member>,
-    /// Members run as if syncing succeeded, without doing it: a broken build.
+    /// Injected bug: makes fsync a no-op.
     pub without_syncing: bool,
 }
 
 struct Member {
     log: PathBuf,
     process: Option<Child>,
-    /// How often its log said that it serves, before its newest start.
+    /// Number of readiness lines in the log before the latest start.
     served_before: usize,
-    /// The initial cluster to start with, if it joins one.
+    /// `--initial-cluster` value, if the member joins an existing cluster.
     joins: Option<String>,
     paused: bool,
 }
@@ -65,7 +65,7 @@ impl Cluster {
         Cluster { world, server, clock_shim, members, without_syncing: false }
     }
 
-    /// How many members there are, from 0 on; some may be down.
+    /// Returns the number of members, including those that are down.
     pub fn size(&self) -> usize {
         self.members.len()
     }
@@ -80,7 +80,8 @@ impl Cluster {
 
     /// Starts a member's process.
     ///
-    /// # Errors It can't be started.
+    /// # Errors
+    /// Fails if the process cannot be spawned.
     pub fn start(&mut self, at: MemberIndex) -> Result<()> {
         let directory = self.world.disks[at].path().join("data");
         let cluster = self.members[at].joins.clone().unwrap_or_else(|| self.founders());
@@ -124,9 +125,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a member that was started says that it serves.
+    /// Waits until a started member logs that it is ready.
     ///
-    /// # Errors It ended, or did not in time.
+    /// # Errors
+    /// Fails if the member exits or `deadline` passes.
     pub async fn ready(&mut self, at: MemberIndex, deadline: Duration) -> Result<()> {
         let begin = Instant::now();
         loop {
@@ -134,10 +136,10 @@ impl Cluster {
                 return Ok(());
             }
             if let Some(code) = self.ended(at) {
-                bail!("m{at} ended: {code}");
+                bail!("m{at} exited: {code}");
             }
             if begin.elapsed() > deadline {
-                bail!("m{at} does not serve after {deadline:?}");
+                bail!("m{at} not ready after {deadline:?}");
             }
             sleep(POLL).await;
         }
@@ -148,7 +150,7 @@ impl Cluster {
         String::from_utf8_lossy(&log).matches(READY).count()
     }
 
-    /// What a member's process ended with, if it is not running.
+    /// Returns the exit status of a member whose process has exited.
     pub fn ended(&mut self, at: MemberIndex) -> Option<String> {
         match self.members[at].process.as_mut()?.try_wait() {
             Ok(None) => None,
@@ -182,9 +184,10 @@ impl Cluster {
         self.members[at].paused = false;
     }
 
-    /// Asks a member to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the member to exit.
     ///
-    /// # Errors It did not stop in time, or not cleanly.
+    /// # Errors
+    /// Fails on timeout or an unclean exit.
     pub async fn stop(&mut self, at: MemberIndex) -> Result<()> {
         self.signal(at, Signal::SIGTERM);
         let begin = Instant::now();
@@ -192,7 +195,7 @@ impl Cluster {
             let Some(process) = self.members[at].process.as_mut() else { return Ok(()) };
             if let Some(status) = process.try_wait()? {
                 self.members[at].process = None;
-                // etcd ends by sending itself the signal again, unless it is process 1.
+                // etcd exits by re-raising the signal, unless it is PID 1.
                 let in_order = status.success() || self.server.kind == crate::server::Kind::Etcd;
                 return if in_order { Ok(()) } else { bail!("m{at} stopped with {status}") };
             }
@@ -202,11 +205,12 @@ impl Cluster {
         bail!("m{at} did not stop within {STOP_DEADLINE:?}")
     }
 
-    /// Some hosts lose power at once: what was not synced is gone.
+    /// Cuts power to `members` simultaneously, discarding unsynced writes.
     ///
-    /// # Errors The machine can't do it.
+    /// # Errors
+    /// Fails if the host does not support it.
     pub fn lose_power(&mut self, members: &[MemberIndex]) -> Result<()> {
-        // Frozen first, so that none can see its disk die and say so.
+        // Pause first, so that no member can observe and react to the disk failure.
         members.iter().for_each(|at| self.signal(*at, Signal::SIGSTOP));
         for at in members {
             self.world.disks[*at].cut_power()?;
@@ -218,7 +222,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes what a member had on disk, and has it join this initial cluster when it starts.
+    /// Deletes a member's data, and configures it to join `initial_cluster` on its next start.
     pub fn wipe(&mut self, at: MemberIndex, initial_cluster: String) -> Result<()> {
         let directory = self.world.disks[at].path().join("data");
         if directory.exists() {
@@ -228,12 +232,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sets how many nanoseconds a member's wall clock is ahead of the true one.
+    /// Sets a member's wall clock offset in nanoseconds.
     ///
-    /// # Errors The library for it is not there.
+    /// # Errors
+    /// Fails if the clock shim is not built.
     pub fn shift_clock(&self, at: MemberIndex, nanos: i64) -> Result<()> {
         if self.clock_shim.is_none() {
-            bail!("the library that shifts clocks is not built");
+            bail!("the clock shim is not built");
         }
         write_offset(&self.clock_file(at)?, nanos)
     }
@@ -255,7 +260,7 @@ impl Cluster {
     fn signal(&self, at: MemberIndex, signal: Signal) {
         let Some(process) = &self.members[at].process else { return };
         let Ok(id) = i32::try_from(process.id()) else { return };
-        // A process that has ended by itself needs no signal.
+        // Ignore the error if the process has already exited.
         let _ = signal::kill(Pid::from_raw(id), signal);
     }
 }
@@ -268,7 +273,7 @@ impl Drop for Cluster {
     }
 }
 
-/// The member has the file mapped and reads the first eight bytes whenever it reads its clock.
+/// Writes in place: the member maps the file and reads its first 8 bytes on every clock read.
 fn write_offset(path: &Path, nanos: i64) -> Result<()> {
     use std::os::unix::fs::FileExt;
     let file = OpenOptions::new().write(true).open(path)?;

@@ -1,10 +1,9 @@
-//! What happened in a run, as seen from outside the server: the input of every checker, and the
-//! file that a run leaves.
+//! The externally observed history of a run. It is the input to every checker and is saved to a
+//! file.
 //!
-//! There are two views of what clients did. A [`Step`] is what a workload meant, in Jepsen's words
-//! ("append 3 to the list k"); a [`Call`] is one request on the wire with its whole answer. One
-//! step is often several calls. All times are nanoseconds of one monotonic clock since the run
-//! began.
+//! Client activity is recorded at two levels. An [`Op`] is a logical Jepsen operation ("append 3 to
+//! list k"); a [`Call`] is one RPC with its full response. An op often spans several calls. All
+//! times are nanoseconds since the start of the run, on one monotonic clock.
 
 mod calls;
 mod file;
@@ -18,7 +17,7 @@ use serde_json::Value;
 
 pub use calls::{Answer, Request};
 
-/// The revision that a header gives; 0 without one.
+/// Returns the header's revision, or 0 if there is no header.
 pub fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
@@ -26,11 +25,11 @@ pub fn revision(header: Option<&ResponseHeader>) -> i64 {
 /// Nanoseconds since the run began.
 pub type Nanos = u64;
 
-/// Place of a member in the cluster, from 0 on. Members that are added later continue the count.
+/// Zero-based index of a member. Members added later get the next indexes.
 pub type MemberIndex = usize;
 
-/// A client's thread of work: one operation after the other. After one of unknown outcome the
-/// client continues under a new number, as in Jepsen.
+/// A logical single-threaded client. As in Jepsen, a client takes a new process ID after an
+/// indeterminate operation.
 pub type Process = u64;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -44,30 +43,30 @@ pub struct History {
     pub ending: Ending,
 }
 
-/// Which run it is.
+/// Parameters of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// "orrery" or "etcd", with the version that it reports.
+    /// "orrery" or "etcd", with its reported version.
     pub server: String,
     pub workload: String,
     pub nemesis: String,
     pub seed: u64,
     pub members: usize,
-    /// How long clients and nemesis were at work, before the cluster was healed.
+    /// Duration of the workload and nemesis, excluding the final heal.
     pub duration: Nanos,
-    /// Wall clock at the beginning, in RFC 3339.
+    /// Start time in RFC 3339 format.
     pub began_at: String,
 }
 
-/// How something ended, as far as a client can know.
+/// Completion type of an operation, as in Jepsen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Done, and the answer is known.
+    /// Succeeded with a known result.
     Ok,
-    /// Certainly without effect.
+    /// Definitely did not take effect.
     Fail,
-    /// It may have had an effect.
+    /// Indeterminate: may or may not have taken effect.
     Info,
 }
 
@@ -76,25 +75,25 @@ pub enum Kind {
 pub struct Step {
     pub process: Process,
     pub member: MemberIndex,
-    /// What was to be done, in the workload's word: "read", "cas", "txn".
+    /// Function name, e.g. "read", "cas" or "txn".
     pub f: String,
-    /// The register, list or account it is about; `None` where the operation names several.
+    /// Target register, list or account. `None` for multi-key operations.
     pub key: Option<String>,
-    /// The argument; a read has null.
+    /// The argument. Null for reads.
     pub value: Value,
     pub began: Nanos,
-    /// When the client had the answer, or gave up.
+    /// Time of the response or timeout.
     pub ended: Nanos,
     pub kind: Kind,
-    /// What was answered, where `kind` is [`Kind::Ok`]; otherwise null.
+    /// The result if `kind` is [`Kind::Ok`], otherwise null.
     pub result: Value,
-    /// The revision in the header of the answer that decided it; 0 where there is none.
+    /// Header revision of the deciding response, or 0.
     pub revision: i64,
-    /// The server's or the client's words where it is not ok.
+    /// Error message if the operation did not succeed.
     pub error: String,
 }
 
-/// One request to one member.
+/// One RPC to one member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Call {
     pub process: Process,
@@ -108,24 +107,24 @@ pub struct Call {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
     Ok(Answer),
-    /// Certainly without effect.
+    /// Definitely did not take effect.
     Fail(Failure),
-    /// It may have had an effect.
+    /// Indeterminate: may or may not have taken effect.
     Info(Failure),
 }
 
-/// What a client was told instead of an answer.
+/// A gRPC error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The name of the gRPC code: "Unavailable", "DeadlineExceeded".
+    /// Name of the gRPC code, e.g. "Unavailable" or "DeadlineExceeded".
     pub code: String,
     pub message: String,
 }
 
-/// One watcher, from its creation to the end of its stream.
+/// One watch stream, from creation to close.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Watch {
-    /// The watcher's name. One that resumes elsewhere is a new [`Watch`] under the same name.
+    /// Watcher name. Resuming on another member creates a new [`Watch`] with the same name.
     pub name: String,
     pub member: MemberIndex,
     pub began: Nanos,
@@ -134,44 +133,44 @@ pub struct Watch {
     pub request: WatchCreateRequest,
     #[serde(with = "wire::timed")]
     pub received: Vec<(Nanos, WatchResponse)>,
-    /// Why the stream ended; empty when the run ended.
+    /// Error that closed the stream. Empty if the harness closed it.
     pub error: String,
 }
 
-/// Something that was broken on purpose.
+/// A fault injected by the nemesis.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Fault {
-    /// The nemesis: "kill", "partition-leader".
+    /// Nemesis name, e.g. "kill" or "partition-leader".
     pub name: String,
-    /// The members that it hit; empty if it was all of them or none in particular.
+    /// Affected members. Empty for all members, or none in particular.
     pub members: Vec<MemberIndex>,
-    /// What exactly was done, for people.
+    /// Human-readable description.
     pub detail: String,
     pub began: Nanos,
-    /// When it was undone.
+    /// Time at which the fault was healed.
     pub ended: Nanos,
-    /// When the cluster acknowledged a write again after it ended; `None` when it did not within
-    /// the deadline.
+    /// Time of the first acknowledged write after healing, or `None` if there was none within the
+    /// deadline.
     pub recovered: Option<Nanos>,
-    /// The longest time in which no client got an answer, from the fault's beginning to the first
-    /// answer after its end.
+    /// Longest gap between responses, from the start of the fault to the first response after its
+    /// end.
     #[serde(default)]
     pub outage: Nanos,
-    /// What shows that it took effect: "leader changed from 0 to 2", "41 requests failed". `None`
-    /// when nothing does, and then the run proves little.
+    /// Evidence that the fault took effect, e.g. "41 requests failed" or "leader changed from 0 to
+    /// 2". Without it, the run proves little.
     pub evidence: Option<String>,
-    /// Whether a quorum of members could work during it: then clients must be served.
+    /// Whether the fault preserved a quorum, in which case clients must be served.
     pub quorum_lives: bool,
-    /// Whether it hit the leader.
+    /// Whether the leader was affected.
     pub hit_leader: bool,
 }
 
-/// One look at a member.
+/// One status poll of a member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
     pub at: Nanos,
     pub member: MemberIndex,
-    /// `None` when it did not answer.
+    /// `None` if the member did not respond.
     pub state: Option<MemberState>,
 }
 
@@ -185,28 +184,28 @@ pub struct MemberState {
     pub db_size: i64,
 }
 
-/// What was found after the cluster was healed.
+/// State of the cluster after the final heal.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ending {
-    /// How long after healing every member answered and agreed; `None` when not in time.
+    /// Time for all members to converge after healing, or `None` on timeout.
     pub healed_in: Option<Nanos>,
-    /// HashKV at the same revision: member, hash, compact revision.
+    /// Each member's HashKV and compact revision at `hash_revision`.
     pub hashes: BTreeMap<MemberIndex, (u32, i64)>,
     pub hash_revision: i64,
-    /// Members that were replaced with a hash unlike another member's, and at which revision.
+    /// Members that had a hash mismatch before being replaced, with the revision.
     #[serde(default)]
     pub differed: Vec<(MemberIndex, i64)>,
-    /// Lines of the members' logs that no run may have, with the member.
+    /// Panics and other forbidden lines in member logs.
     pub panics: Vec<(MemberIndex, String)>,
-    /// Members that ended by themselves.
+    /// Members that exited unexpectedly.
     pub ended_alone: Vec<(MemberIndex, String)>,
     /// The leaders, by term.
     pub leaders: BTreeMap<u64, MemberIndex>,
 }
 
 impl History {
-    /// When answers came that prove a working quorum, each with when it was asked for, in order. A
-    /// serializable read needs no other member, and proves nothing.
+    /// Returns the sorted `(completion, invocation)` times of calls that prove a working quorum.
+    /// Serializable reads are served locally and excluded.
     pub fn signs_of_life(&self) -> Vec<(Nanos, Nanos)> {
         let alone = |request: &Request| match request {
             Request::Range(range) => range.serializable,
@@ -216,7 +215,7 @@ impl History {
         let calls = calls.filter(|call| !alone(&call.request));
         let mut signs: Vec<_> = calls.map(|call| (call.ended, call.began)).collect();
         if self.calls.is_empty() {
-            // A history that was written by hand.
+            // Hand-written test histories have no calls.
             let steps = self.steps.iter().filter(|step| step.kind == Kind::Ok);
             signs.extend(steps.map(|step| (step.ended, step.began)));
         }

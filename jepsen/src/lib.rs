@@ -1,5 +1,5 @@
-//! Runs real members in networks, on disks and under clocks of their own while everything breaks,
-//! and checks what their clients saw. This crate's `README.md` is the manual.
+//! Jepsen-style test harness. Runs real members with isolated networks, disks and clocks, injects
+//! faults, and checks the client history. See this crate's `README.md`.
 
 pub mod access;
 pub mod admin;

@@ -1,4 +1,4 @@
-//! The `jepsen` binary: runs, and what they found.
+//! Command-line interface of the Jepsen harness.
 
 use std::{
     fs,
@@ -24,9 +24,9 @@ use orrery_jepsen::{
     world::{isolate, probe},
 };
 
-/// Runs real members while everything breaks, and checks what their clients saw.
+/// Run a real cluster under fault injection and check the client history.
 ///
-/// Exit status: 0 valid, 1 violation, 2 unknown, 3 the harness failed.
+/// Exit status: 0 valid, 1 violation, 2 unknown, 3 harness failure.
 #[derive(Parser)]
 #[command(name = "jepsen")]
 struct Arguments {
@@ -36,32 +36,32 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Says which faults this machine can cause, and why not the others.
+    /// Report which faults this host supports, and why others are unavailable.
     Probe,
-    /// One run.
+    /// Run one workload under one nemesis.
     Run(RunArguments),
-    /// Checks the history of a run again.
+    /// Re-check a saved history.
     Check { history: PathBuf },
-    /// What every change must pass, and the broken builds that must be found.
+    /// Run the smoke suite, including injected bugs that must be detected.
     Smoke {
-        /// Seed of the last run; chosen and printed if not given.
+        /// Seed of the last run. Random, and printed, if omitted.
         #[arg(long)]
         seed: Option<u64>,
-        /// Only the widest runs and one broken build.
+        /// Run only the broadest tests and one injected bug.
         #[arg(long)]
         sample: bool,
         #[arg(long, default_value = "jepsen/runs")]
         runs: PathBuf,
     },
-    /// Runs the cells that have no result yet.
+    /// Run the matrix cells that have no result yet.
     Matrix {
-        /// How many of them to run now, at most.
+        /// Maximum number of cells to run.
         #[arg(long)]
         cells: Option<usize>,
-        /// How many run at the same time.
+        /// Number of cells to run in parallel.
         #[arg(long, default_value = "1")]
         jobs: NonZero<usize>,
-        /// Only those whose nemesis has a name that begins so.
+        /// Run only cells whose nemesis name starts with one of these prefixes.
         #[arg(long, value_delimiter = ',')]
         nemeses: Vec<String>,
         #[arg(long, default_value = "jepsen/runs")]
@@ -71,7 +71,7 @@ enum Command {
         #[arg(long, default_value = "jepsen/RESULTS.md")]
         summary: PathBuf,
     },
-    /// Everything at once, for hours.
+    /// Run a long soak test with all faults.
     Soak {
         #[arg(long, default_value_t = 1.0)]
         hours: f64,
@@ -86,7 +86,7 @@ struct RunArguments {
     workload: Workload,
     #[arg(long, value_enum, default_value = "kill")]
     nemesis: Nemesis,
-    /// Seed of everything random; chosen and printed if not given.
+    /// Seed for all random choices. Random, and printed, if omitted.
     #[arg(long)]
     seed: Option<u64>,
     #[arg(long, default_value_t = 3)]
@@ -95,36 +95,36 @@ struct RunArguments {
     seconds: u64,
     #[arg(long, value_enum, default_value = "orrery")]
     server: Kind,
-    /// The server's binary.
+    /// Path to the Orrery binary.
     #[arg(long, env = "ORRERY_BIN")]
     binary: Option<PathBuf>,
-    /// etcd's binary.
+    /// Path to the etcd binary.
     #[arg(long, env = "ETCD")]
     etcd: Option<PathBuf>,
-    /// Broken on purpose: settings of the server's failpoints, in a build for tests.
+    /// Inject a bug through these failpoint settings. Requires a test build.
     #[arg(long)]
     failpoints: Option<String>,
-    /// Broken on purpose: nothing is synced.
+    /// Inject a bug by making fsync a no-op.
     #[arg(long)]
     without_syncing: bool,
-    /// Members require certificates, and clients log in with a password.
+    /// Enable mutual TLS and password authentication.
     #[arg(long)]
     secure: bool,
-    /// Where the history, the logs and the report go.
+    /// Output directory for the history, logs and report.
     #[arg(long, default_value = "jepsen-run")]
     out: PathBuf,
 }
 
-/// Exit status when nothing was found out, for a reason other than the servers.
+/// Exit status when the harness itself fails.
 const HARNESS_FAILED: u8 = 3;
 
 fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(instead) => {
-            // If standard output or error is gone, so is its reader.
+            // Nothing can be reported if the output is closed.
             let _ = instead.print();
-            // clap's own status for a mistake is 2, which is a verdict here.
+            // clap exits with 2 on usage errors, which would read as an unknown verdict.
             return if instead.use_stderr() { HARNESS_FAILED.into() } else { ExitCode::SUCCESS };
         }
     };
@@ -178,19 +178,19 @@ fn carry_out(arguments: Arguments) -> Result<ExitCode> {
             Ok(code)
         }
         Command::Run(arguments) => run_one(&arguments, workplace.path()),
-        _ => bail!("this needs no namespaces"),
+        _ => bail!("command does not run in a namespace"),
     }
 }
 
 fn run_one(arguments: &RunArguments, workplace: &Path) -> Result<ExitCode> {
     let binary = match arguments.server {
         Kind::Orrery => arguments.binary.clone().map_or_else(suite::beside, Ok)?,
-        Kind::Etcd => arguments.etcd.clone().context("--etcd names etcd's binary")?,
+        Kind::Etcd => arguments.etcd.clone().context("--etcd is required")?,
     };
     let seed = arguments.seed.unwrap_or_else(rand::random);
     let (members, nemesis) = (arguments.members, arguments.nemesis);
     if !(1..=9).contains(&members) || !nemesis.is_for(members) {
-        bail!("--members={members}: {} needs from 3 to 9 members", nemesis.name());
+        bail!("--members={members}: {} requires 3 to 9 members", nemesis.name());
     }
     let mut server = Server::new(arguments.server, binary)?;
     if let Some(failpoints) = &arguments.failpoints {
@@ -229,16 +229,16 @@ fn run_one(arguments: &RunArguments, workplace: &Path) -> Result<ExitCode> {
         let outage = Duration::from_nanos(fault.outage);
         let evidence = fault.evidence.as_deref().unwrap_or("NO EFFECT SEEN");
         say(&format!(
-            "  {}: {}; {evidence}; nobody served for {outage:?}, recovered {recovered:?}",
+            "  {}: {}; {evidence}; outage {outage:?}, recovered {recovered:?}",
             fault.name, fault.detail
         ));
     }
-    say(&format!("{} steps, {} calls", history.steps.len(), history.calls.len()));
+    say(&format!("{} ops, {} calls", history.steps.len(), history.calls.len()));
     say(&format!("{:?}", history.ending));
     Ok(tell(&checked))
 }
 
-/// Copies what members logged.
+/// Copies the member logs.
 fn keep_logs(from: &Path, to: &Path) -> Result<()> {
     for entry in fs::read_dir(from)?.flatten() {
         if entry.path().extension().is_some_and(|extension| extension == "log") {
@@ -248,7 +248,7 @@ fn keep_logs(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Prints each verdict, and returns the exit status for all.
+/// Prints each verdict and returns the overall exit status.
 fn tell(checked: &[Checked]) -> ExitCode {
     let mut all = Verdict::Valid;
     for one in checked {
@@ -268,13 +268,13 @@ fn tell(checked: &[Checked]) -> ExitCode {
     }
 }
 
-/// The library that shifts clocks, if it was built with this.
+/// Returns the path of the clock shim, if it was built next to this binary.
 fn shim() -> Option<PathBuf> {
     let library = std::env::current_exe().ok()?.with_file_name("liborrery_clockshim.so");
     library.exists().then_some(library)
 }
 
-#[expect(clippy::print_stdout, reason = "a tool that people read")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn say(text: &str) {
     println!("{text}");
 }

@@ -1,4 +1,4 @@
-//! Many runs: which there are, which have no result yet, and the summary of all.
+//! The test matrix: enumerates its cells, finds pending ones, and writes the summary.
 
 pub mod summary;
 
@@ -20,24 +20,24 @@ pub struct Plan {
     pub seed: u64,
 }
 
-/// Seconds that a cell's clients and nemesis are at work.
+/// Workload duration of each cell.
 const SECONDS: u64 = 60;
 
 /// Every third cell has five members.
 const LARGE_EVERY: usize = 3;
 
-/// How many of the cells are run with etcd, too.
+/// Number of cells also run against etcd.
 const REFERENCES: usize = 12;
 
-/// How often each workload and each nemesis is in the matrix, at least.
+/// Minimum number of cells per workload and per nemesis.
 const TIMES: usize = 3;
 
-/// The cells: each nemesis `TIMES` times, each time under another workload, which covers the
-/// workloads, too. First come those that etcd runs as well, each right before its reference, so
-/// that the two are close in time; any first part of the rest has many kinds, too.
+/// Returns all cells: each nemesis `REPEATS` times with a different workload, which also covers
+/// every workload. Cells with an etcd reference come first, each directly before its reference so
+/// that the two run close in time. Any prefix of the rest is diverse too.
 pub fn cells() -> Vec<Plan> {
     let own = own_cells();
-    // What etcd has no match for is left out: its binary takes no preloaded clock.
+    // Skip the clock nemesis: the preloaded shim has no effect on etcd's binary.
     let compared = own.iter().filter(|cell| cell.nemesis != Nemesis::Clock);
     let compared: Vec<&Plan> = compared.step_by(LARGE_EVERY).take(REFERENCES).collect();
     let pairs = compared
@@ -72,7 +72,7 @@ fn own_cells() -> Vec<Plan> {
 }
 
 impl Plan {
-    /// The arguments of `jepsen run` for it.
+    /// Returns the `jepsen run` arguments for this cell.
     pub fn arguments(&self, out: &Path) -> Vec<String> {
         let server = self.server.name();
         let numbers = [
@@ -92,7 +92,7 @@ impl Plan {
         arguments
     }
 
-    /// A name for its directory and its result.
+    /// Returns the name of the cell's directory and result.
     pub fn name(&self) -> String {
         let server = self.server.name();
         let (workload, nemesis) = (self.workload.name(), self.nemesis.name());
@@ -109,9 +109,10 @@ impl Plan {
     }
 }
 
-/// The plans without a result among those in the directory.
+/// Returns the cells that have no result in `results`.
 ///
-/// # Errors The results can't be read.
+/// # Errors
+/// Fails if the results cannot be read.
 pub fn left(results: &Path) -> Result<Vec<Plan>> {
     let done = Cell::read_all(results).context("results")?;
     Ok(cells().into_iter().filter(|plan| !plan.is_done(&done)).collect())
@@ -119,7 +120,8 @@ pub fn left(results: &Path) -> Result<Vec<Plan>> {
 
 /// Writes the summary of all results.
 ///
-/// # Errors Results can't be read, or the summary can't be written.
+/// # Errors
+/// Fails if the results cannot be read or the summary cannot be written.
 pub fn summarize(results: &Path, summary: &Path) -> Result<()> {
     let cells = Cell::read_all(results).context("results")?;
     fs::write(summary, summary::results_markdown(&cells))?;

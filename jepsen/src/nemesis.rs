@@ -1,5 +1,5 @@
-//! What breaks the cluster. A nemesis is one way to break it; a run breaks and mends again and
-//! again, and notes what it did and what shows that it took effect.
+//! Fault injection. Each nemesis is one kind of fault. A run repeatedly injects and heals it,
+//! recording each fault and the evidence that it took effect.
 
 mod disks;
 mod membership;
@@ -27,17 +27,16 @@ use crate::{
     world::{Weather, cpu_load::Busy, packets::Packets},
 };
 
-/// A restarted member serves within this time, or something is wrong.
+/// Time allowed for a restarted member to become ready.
 pub const START_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long a fault lasts, in milliseconds: below, around and above an election timeout.
+/// Fault duration. Spans values below and above the election timeout.
 const LASTS_MS: std::ops::Range<u64> = 500..5_000;
 
-/// How long a member lags, in milliseconds: long enough for the others to purge from their logs
-/// what it lacks.
+/// Duration of the lag fault: long enough for the other members to purge the missed entries.
 const LAG_MS: std::ops::Range<u64> = 8_000..12_000;
 
-/// Pause between two faults, in milliseconds: the cluster should recover.
+/// Interval between faults, in which the cluster should recover.
 const CALM_MS: std::ops::Range<u64> = 2_000..4_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -63,8 +62,7 @@ pub enum Nemesis {
     Reorder,
     Bandwidth,
     Reset,
-    /// No fault: some loss, some jitter and busy processors, from the beginning to the end. No
-    /// leader may be lost by it.
+    /// Mild packet loss, jitter and CPU load for the whole run. Must not cause a leader change.
     Rough,
     DiskFull,
     DiskSlow,
@@ -73,12 +71,12 @@ pub enum Nemesis {
     Clock,
     Membership,
     Transfer,
-    /// The leader hands over and does not hear that another member leads.
+    /// Leadership transfer while the old leader receives no peer traffic.
     TransferDeaf,
     Maintenance,
     Lag,
     Rolling,
-    /// Any of the others, one after the other.
+    /// A random sequence of all other faults.
     All,
 }
 
@@ -88,7 +86,7 @@ impl Nemesis {
             .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// Whether a cluster of this many members can be broken in this way.
+    /// Returns whether this nemesis supports a cluster of the given size.
     pub fn is_for(self, members: usize) -> bool {
         members >= 3
             || matches!(
@@ -112,17 +110,17 @@ impl Nemesis {
     }
 }
 
-/// What was done, before it is undone.
+/// A fault that has been injected and not yet healed.
 #[derive(Default)]
 struct Broken {
     members: Vec<MemberIndex>,
     detail: String,
     quorum_lives: bool,
-    /// What shows that it took effect, if causing it already does.
+    /// Evidence that the fault took effect, if injection already provides it.
     evidence: Option<String>,
 }
 
-/// Breaks and mends the cluster, with everything that this takes.
+/// Injects and heals faults.
 pub struct Breaker {
     pub cluster: Cluster,
     pub recorder: Recorder,
@@ -138,9 +136,10 @@ impl Breaker {
         Breaker { cluster, recorder, shared, random, packets: None, busy: None }
     }
 
-    /// Breaks and mends until the time is over, and leaves everything mended.
+    /// Injects and heals faults until `stop` is cancelled. Leaves no fault active.
     ///
-    /// # Errors The harness can't go on: something could not be broken or mended.
+    /// # Errors
+    /// Fails if a fault cannot be injected or healed.
     pub async fn run(&mut self, nemesis: Nemesis, stop: &CancellationToken) -> Result<()> {
         if nemesis == Nemesis::None {
             stop.cancelled().await;
@@ -242,7 +241,7 @@ impl Breaker {
         }
     }
 
-    /// Undoes it; returns what shows that it had an effect.
+    /// Heals a fault. Returns evidence that it took effect.
     async fn mend_it(&mut self, nemesis: Nemesis, broken: &Broken) -> Result<Option<String>> {
         match nemesis {
             Nemesis::None
@@ -287,9 +286,10 @@ impl Breaker {
         }
     }
 
-    /// Mends everything, and starts every member that is down.
+    /// Heals all faults and restarts every member that is down.
     ///
-    /// # Errors A member does not come back.
+    /// # Errors
+    /// Fails if a member does not become ready.
     pub async fn heal(&mut self) -> Result<()> {
         self.cluster.world.network.set(&Weather::default())?;
         (self.packets, self.busy) = (None, None);
@@ -303,7 +303,7 @@ impl Breaker {
         self.restart(&down).await.map(drop)
     }
 
-    /// Starts those of the members that are down, and waits until they serve.
+    /// Restarts those of `members` that are down and waits until they are ready.
     async fn restart(&mut self, members: &[MemberIndex]) -> Result<Option<String>> {
         let mut started = Vec::new();
         for at in members {
@@ -314,7 +314,7 @@ impl Breaker {
         }
         for at in started {
             let served = self.cluster.ready(at, START_DEADLINE).await;
-            // A member that ended is the server's fault, and the checkers report it.
+            // An exit is a server bug, not a harness error. The checkers report it.
             match (served, self.cluster.ended(at)) {
                 (Ok(()), _) => {}
                 (Err(error), None) => return Err(error),
@@ -326,7 +326,7 @@ impl Breaker {
         Ok(None)
     }
 
-    /// A random member, the leader in half of the cases: what hits it matters most.
+    /// Picks a target: the leader half of the time, since it matters most, otherwise any member.
     fn one(&mut self, led: Option<MemberIndex>) -> MemberIndex {
         match led {
             Some(led) if self.random.random_bool(0.5) => led,
@@ -334,7 +334,7 @@ impl Breaker {
         }
     }
 
-    /// Random members, so few that the others are still a quorum.
+    /// Picks a random minority of members.
     fn minority(&mut self, led: Option<MemberIndex>) -> Vec<MemberIndex> {
         let first = self.one(led);
         let most = (self.cluster.size() - 1) / 2;
@@ -347,7 +347,7 @@ impl Breaker {
     }
 }
 
-/// Waits a bounded time for something that may never come.
+/// Runs `future` with a timeout.
 async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(limit, work).await.with_context(|| format!("not within {limit:?}"))?
+    timeout(limit, work).await.with_context(|| format!("timed out after {limit:?}"))?
 }

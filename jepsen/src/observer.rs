@@ -1,5 +1,5 @@
-//! The observers: one watcher per name, which goes on at another member when its stream ends, and a
-//! sampler that looks at all members from time to time.
+//! Background observers: watchers that resume on another member when their stream closes, and a
+//! member status sampler.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,31 +22,31 @@ use crate::{
     workload::Shared,
 };
 
-/// How long a stream may be silent before it is given up: members report progress each second.
+/// Idle timeout of a stream. Members send progress notifications every second.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Requests of a stream that wait to be sent; a stream that takes none has ended.
+/// Capacity of a stream's request queue. It fills up only if the stream is dead.
 const REQUESTS_MAX: usize = 8;
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
-/// A watcher that wants to see everything that its request names.
+/// A watcher that resumes across streams to receive every matching event.
 pub struct Observer {
     pub name: String,
     pub recorder: Recorder,
     pub shared: Arc<Shared>,
-    /// Where it begins, and how many members it may go round.
+    /// Current member, and the number of members to rotate through.
     pub member: MemberIndex,
     pub members: usize,
     pub request: WatchCreateRequest,
-    /// Whether what it has seen may be compacted.
+    /// Whether this is a reference watcher, whose progress allows compaction.
     pub is_record: bool,
 }
 
 impl Observer {
-    /// Watches until it has seen the revision that `last` names in the end.
+    /// Watches until it has seen the final revision published on `last`.
     pub async fn run(mut self, mut last: watch::Receiver<Option<i64>>) {
         loop {
             let done = |last: &Option<i64>, next: i64| last.is_some_and(|last| next > last);
@@ -60,7 +60,7 @@ impl Observer {
         }
     }
 
-    /// One stream, until it ends or all has been seen.
+    /// Runs one stream until it closes or reaches the final revision.
     async fn watch_once(&mut self, last: &mut watch::Receiver<Option<i64>>) -> Watch {
         let mut watched = begun(&self.recorder, &self.name, self.member, &self.request);
         match Stream::open(self.member, &self.request).await {
@@ -85,7 +85,7 @@ impl Observer {
         watched
     }
 
-    /// Moves the start of the next stream past what has been seen.
+    /// Advances the resume revision past `response`.
     fn see(&mut self, response: &WatchResponse) {
         let next = &mut self.request.start_revision;
         if let Some(newest) = response.events.last().and_then(|event| event.kv.as_ref()) {
@@ -104,7 +104,7 @@ impl Observer {
     }
 }
 
-/// A watch of some length, at one member, which asks for progress on the way.
+/// Watches one member for `duration`, requesting progress periodically.
 pub async fn session(
     recorder: &Recorder,
     name: String,
@@ -178,14 +178,14 @@ impl Stream {
         let responses = match opened {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => return Err(status.to_string()),
-            Err(_) => return Err("no answer".to_owned()),
+            Err(_) => return Err("timed out".to_owned()),
         };
         Ok(Stream { requests, responses })
     }
 
     async fn ask_for_progress(&mut self) {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        // If the stream has ended, its reader finds out.
+        // A closed stream is reported by `next`.
         let _ = self.requests.try_send(WatchRequest { request_union: Some(progress) });
     }
 
@@ -194,12 +194,12 @@ impl Stream {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err("the stream ended".to_owned()),
             Ok(Err(status)) => Err(status.to_string()),
-            Err(_) => Err(format!("silent for {SILENCE_MAX:?}")),
+            Err(_) => Err(format!("no response for {SILENCE_MAX:?}")),
         }
     }
 }
 
-/// Looks at every member periodically.
+/// Polls the status of every member until `stop` is cancelled.
 pub async fn sample(recorder: Recorder, members: usize, stop: CancellationToken) {
     let look = |member: MemberIndex| {
         let recorder = recorder.clone();

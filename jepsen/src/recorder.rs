@@ -1,4 +1,4 @@
-//! The run's notebook: one clock and one history for all clients and observers.
+//! The clock and history shared by all clients and observers of a run.
 
 use std::{
     sync::{
@@ -10,7 +10,7 @@ use std::{
 
 use crate::history::{History, Nanos, Process};
 
-/// Clones write into the same history.
+/// Handle for recording into the run's history. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     began: Instant,
@@ -27,7 +27,7 @@ impl Recorder {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(Nanos::MAX)
     }
 
-    /// A number that no process has had.
+    /// Allocates a new process ID.
     pub fn new_process(&self) -> Process {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The report of a run: one HTML file that needs nothing else, and no script to be readable.
+//! HTML report of a run. Self-contained, and readable without JavaScript.
 
 mod errors;
 mod faults;
@@ -13,16 +13,16 @@ use orrery_plot::page;
 
 use crate::{check::Checked, history::History, stats};
 
-/// What else a run left, as addresses relative to the report.
+/// Links to a run's other artifacts, relative to the report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Links {
-    /// The history: "history.jsonl".
+    /// URL of the history file, e.g. "history.jsonl".
     pub history: Option<String>,
-    /// A name and an address each: the members' logs, directories of data that were kept.
+    /// Names and URLs of member logs and retained data directories.
     pub others: Vec<(String, String)>,
 }
 
-/// The report of a run as an HTML page.
+/// Renders the report.
 pub fn html(history: &History, checked: &[Checked], links: &Links) -> String {
     let backdrop = faults::backdrop(history);
     let run = &history.run;

@@ -1,4 +1,5 @@
-//! One run: a cluster, clients and a nemesis for a while, then everything mended, read and checked.
+//! Executes one test: runs a workload and a nemesis against a cluster, heals it, and performs the
+//! final reads.
 
 use std::{
     path::{Path, PathBuf},
@@ -30,33 +31,33 @@ use crate::{
     world::World,
 };
 
-/// Clients at work at once.
+/// Number of concurrent clients.
 const CLIENTS: usize = 10;
 
-/// How soon members must agree after everything is mended, or the run has failed.
+/// Time allowed for members to converge after the final heal.
 const HEAL_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long clients go on after everything is mended.
+/// Time for which clients keep running after the final heal.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
-/// How many watchers see everything; each begins at another member.
+/// Number of full-keyspace watchers. Each starts on a different member.
 const RECORDS: usize = 2;
 
-/// Words in a member's log that no run may have. The last are for rows that contradict each other;
-/// a damaged file fails its checksum before that.
+/// Log fragments that fail a run. The last one indicates inconsistent rows; a corrupt file would
+/// fail its checksum earlier.
 const PANICS: [&str; 5] =
     ["panicked at", "\"level\":\"panic\"", "\"level\":\"fatal\"", "SIGSEGV", "row does not decode"];
 
-/// What a member logs when it refuses to start, as it must when its files are damaged. That it is
-/// down without this reason is noticed separately.
+/// Logged when a member refuses to start, which is correct if its files are corrupt. Other
+/// unexpected exits are detected separately.
 const REFUSED: &str = "\"msg\":\"failed to start\"";
 
-/// Whether a line may not be in any log.
+/// Returns whether a log line fails the run.
 fn is_bad(line: &str) -> bool {
     PANICS.iter().any(|word| line.contains(word)) && !line.contains(REFUSED)
 }
 
-/// What to run.
+/// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub server: Server,
@@ -65,24 +66,25 @@ pub struct Plan {
     pub seed: u64,
     pub members: usize,
     pub duration: Duration,
-    /// A broken build: nothing is synced.
+    /// Injected bug: makes fsync a no-op.
     pub without_syncing: bool,
     pub clock_shim: Option<PathBuf>,
-    /// With certificates and users.
+    /// Enables mutual TLS and authentication.
     pub secure: bool,
-    /// When it is run, in RFC 3339.
+    /// Start time in RFC 3339 format.
     pub began_at: String,
 }
 
-/// Carries out a plan below a directory, and returns what clients and observers saw.
+/// Executes `plan` under `dir` and returns the history.
 ///
-/// # Errors The harness could not do what it wanted; that says nothing about the server.
+/// # Errors
+/// Fails on harness errors, which imply nothing about the server.
 pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
     let world = World::make(directory, plan.members)?;
     let mut server = plan.server.clone();
     if plan.secure {
         server.flags.extend(access::secure(directory)?);
-        server.version.push_str(", with certificates and users");
+        server.version.push_str(", with TLS and auth");
     }
     let version = server.version.clone();
     let mut cluster = Cluster::new(world, server, plan.members, plan.clock_shim.clone());
@@ -91,11 +93,11 @@ pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
         cluster.start(at)?;
     }
     for at in cluster.all() {
-        cluster.ready(at, START_DEADLINE).await.context("the cluster does not start")?;
+        cluster.ready(at, START_DEADLINE).await.context("failed to start cluster")?;
     }
     let leader = admin::some_leader(&cluster.all(), START_DEADLINE).await?;
     if plan.secure {
-        access::enable_authentication(leader).await.context("users")?;
+        access::enable_authentication(leader).await.context("failed to enable auth")?;
     }
 
     let (recorder, shared) = (Recorder::new(), Arc::new(Shared::default()));
@@ -121,7 +123,7 @@ pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
     breaker.heal().await.context("healing")?;
     let mut cluster = breaker.cluster;
     let agreed = agree(&recorder, &mut cluster).await;
-    // Clients go on, to show how soon they are served again.
+    // Keep clients running to measure recovery time.
     sleep(AFTERMATH).await;
     everybody.finish(plan, &recorder, &shared, agreed.ok()).await;
     examine(&recorder, &mut cluster);
@@ -131,16 +133,17 @@ pub async fn run(plan: &Plan, directory: &Path) -> Result<History> {
     Ok(history)
 }
 
-/// All checkers that say something about this run.
+/// Runs all checkers that apply to the history.
 ///
-/// # Errors Its workload is not known here.
+/// # Errors
+/// Fails if the workload is unknown.
 pub fn check(history: &History) -> Result<Vec<Checked>> {
     let name = &history.run.workload;
     let workload = Workload::ALL.into_iter().find(|workload| workload.name() == name);
-    Ok(check::all(history, workload.with_context(|| format!("no workload is named {name:?}"))?))
+    Ok(check::all(history, workload.with_context(|| format!("unknown workload {name:?}"))?))
 }
 
-/// The clients and observers of a run.
+/// The client and observer tasks of a run.
 struct Everybody {
     clients: JoinSet<()>,
     records: JoinSet<()>,
@@ -184,8 +187,8 @@ impl Everybody {
         Ok(Everybody { clients, records, clients_stop, samples_stop, last })
     }
 
-    /// Clients stop after their last operation; what must be read at the end is read; the records
-    /// wait until they have seen everything.
+    /// Stops the clients after their current operation, performs the final reads, and waits for the
+    /// reference watchers to catch up.
     async fn finish(
         mut self,
         plan: &Plan,
@@ -197,11 +200,11 @@ impl Everybody {
         while self.clients.join_next().await.is_some() {}
         let mut last = worker(plan, recorder, shared, CLIENTS);
         if agreed.is_none() {
-            // The checkers report a cluster that never came back, and it has no more to tell.
+            // The cluster never recovered. The checkers report that; there is nothing left to read.
             self.samples_stop.cancel();
             return;
         }
-        // The checkers see whether what must be read was read.
+        // The checkers detect a missing final read.
         let _ = plan.workload.end(&mut last).await;
         let members: Vec<MemberIndex> = (0..plan.members).collect();
         let revision = admin::revision(members[0]).await.ok().or(agreed);
@@ -231,11 +234,11 @@ async fn begin(workload: Workload, worker: &mut Worker) -> Result<()> {
     loop {
         match workload.begin(worker).await {
             Ok(()) => return Ok(()),
-            // Can be repeated: its first writes are the same each time.
+            // Safe to retry: setup always writes the same values.
             Err(Failed::Surely(_)) if begin.elapsed() < START_DEADLINE => {
                 sleep(Duration::from_millis(100)).await;
             }
-            Err(failed) => bail!("the workload can't begin: {:?}", failed.failure()),
+            Err(failed) => bail!("workload setup failed: {:?}", failed.failure()),
         }
     }
 }
@@ -247,7 +250,7 @@ async fn work(workload: Workload, mut worker: Worker, stop: CancellationToken) {
     }
 }
 
-/// Waits until every member answers a linearizable read. Gives the newest revision.
+/// Waits until every member serves a linearizable read. Returns the highest revision.
 async fn agree(recorder: &Recorder, cluster: &mut Cluster) -> Result<i64> {
     let began = recorder.now();
     let begin = Instant::now();
@@ -279,7 +282,7 @@ async fn hash(recorder: &Recorder, members: &[MemberIndex], revision: i64) {
                     recorder.history().ending.hashes.insert(*at, hash);
                     break;
                 }
-                // It may be behind.
+                // The member may still be catching up.
                 Err(_) if begin.elapsed() < HEAL_DEADLINE => {
                     sleep(Duration::from_millis(100)).await;
                 }
@@ -290,7 +293,7 @@ async fn hash(recorder: &Recorder, members: &[MemberIndex], revision: i64) {
     recorder.history().ending.hash_revision = revision;
 }
 
-/// Looks through what members logged, and whether they still run.
+/// Records fatal log lines, unexpected exits and the observed leaders.
 fn examine(recorder: &Recorder, cluster: &mut Cluster) {
     for at in cluster.all() {
         let log = std::fs::read(cluster.log(at)).unwrap_or_default();
@@ -316,7 +319,8 @@ fn examine(recorder: &Recorder, cluster: &mut Cluster) {
     }
 }
 
-/// A fault is over when a request that was sent after its end is answered.
+/// Computes recovery and outage times. The cluster has recovered once a request sent after the
+/// fault's end succeeds.
 fn note_recoveries(history: &mut History) {
     let answered = history.signs_of_life();
     let History { faults, steps, .. } = history;

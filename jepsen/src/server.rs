@@ -1,5 +1,4 @@
-//! The servers that a run can have: ours, and a real etcd to compare with. Both take the same
-//! flags, so little differs.
+//! The server under test: Orrery, or etcd as a reference. Both accept the same flags.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,12 +7,11 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-/// Entries between two snapshots, and entries kept behind one: few, so that members that were away
-/// need a snapshot.
+/// Snapshot interval and retained entries. Small, so that lagging members need a snapshot.
 const SNAPSHOT_COUNT: u32 = 200;
 const CATCHUP_ENTRIES: u32 = 100;
 
-/// Which server runs.
+/// Server implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
     Orrery,
@@ -33,22 +31,23 @@ impl Kind {
 pub struct Server {
     pub kind: Kind,
     pub binary: PathBuf,
-    /// What `--version` says, on one line.
+    /// Output of `--version`, joined into one line.
     pub version: String,
-    /// Beyond those of every member. A broken build's failpoints are in the environment.
+    /// Extra flags. Failpoints are passed in `environment`.
     pub flags: Vec<String>,
     pub environment: Vec<(String, String)>,
 }
 
 impl Server {
-    /// # Errors The binary does not run.
+    /// # Errors
+    /// Fails if the binary cannot be run.
     pub fn new(kind: Kind, binary: PathBuf) -> Result<Server> {
         let output = Command::new(&binary).arg("--version").output();
         let output = output.with_context(|| format!("{} --version", binary.display()))?;
         ensure!(output.status.success(), "{} --version failed", binary.display());
         let printed = String::from_utf8_lossy(&output.stdout);
         let version = printed.lines().collect::<Vec<_>>().join(", ");
-        // There is no operator to disarm the alarm of a disk that was full for a while.
+        // No operator is present to disarm the NOSPACE alarm after a disk-full fault.
         let flags = match kind {
             Kind::Orrery => vec!["--auto-disarm-nospace=true".to_owned()],
             Kind::Etcd => Vec::new(),
@@ -56,7 +55,7 @@ impl Server {
         Ok(Server { kind, binary, version, flags, environment: Vec::new() })
     }
 
-    /// The command line of a member, after the binary.
+    /// Returns a member's command-line arguments.
     pub(crate) fn arguments(&self, member: &Identity<'_>) -> Vec<String> {
         let (clients, peers) = (member.clients.clone(), member.peers.clone());
         let flags = [
@@ -77,10 +76,10 @@ impl Server {
     }
 }
 
-/// What a member is told about itself when it starts.
+/// Per-member startup configuration.
 pub(crate) struct Identity<'a> {
     pub(crate) name: String,
-    /// URLs at which it is reached.
+    /// Client and peer URLs.
     pub(crate) clients: String,
     pub(crate) peers: String,
     pub(crate) data_dir: &'a Path,

@@ -1,19 +1,19 @@
-//! The runs that every change must pass, and the broken builds that they must find: a harness that
-//! finds nothing proves nothing.
+//! The smoke suite: runs that must pass, and positive controls (injected bugs) that must be
+//! detected to show that the harness works.
 
 use crate::{nemesis::Nemesis, workload::Workload};
 
-/// A run of the smoke set.
+/// One run of the smoke suite.
 #[derive(Clone, Copy, Debug)]
 pub struct Smoke {
     pub workload: Workload,
     pub nemesis: Nemesis,
     pub seconds: u64,
-    /// With certificates and users.
+    /// Enables mutual TLS and authentication.
     pub secure: bool,
 }
 
-/// Each workload at least once, and each kind of fault; the widest last.
+/// Covers the workloads and fault kinds, with the broadest runs last.
 pub const RUNS: [Smoke; 11] = [
     smoke(Workload::Register, Nemesis::PartitionLeader, 15),
     smoke(Workload::Register, Nemesis::Rough, 15),
@@ -28,10 +28,10 @@ pub const RUNS: [Smoke; 11] = [
     smoke(Workload::Mix, Nemesis::All, 20),
 ];
 
-/// How much of the set is run.
+/// Portion of the suite to run.
 #[derive(Clone, Copy, Debug)]
 pub enum Extent {
-    /// The widest runs, and one broken build: a minute.
+    /// The broadest runs and one control. Takes about a minute.
     Sample,
     Whole,
 }
@@ -54,7 +54,7 @@ impl Extent {
     }
 }
 
-/// A build that is broken on purpose, and the run that finds it.
+/// A positive control: an injected bug and the run that must detect it.
 #[derive(Clone, Copy, Debug)]
 pub struct Control {
     pub what: &'static str,
@@ -64,37 +64,37 @@ pub struct Control {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Broken {
-    /// Syncing does nothing: a preloaded library replaces the C library's functions.
+    /// A preloaded library makes fsync a no-op.
     WithoutSyncing,
-    /// The server's own failpoint, and what it does.
+    /// A server failpoint and its action.
     Failpoint(&'static str),
-    /// The server is sound: clients rely on what no server can give.
+    /// The server is correct, but clients rely on a guarantee that no server can give.
     Clients,
 }
 
 pub const CONTROLS: [Control; 11] = [
     Control {
-        what: "nothing is synced",
+        what: "fsync is a no-op",
         how: Broken::WithoutSyncing,
         smoke: smoke(Workload::Set, Nemesis::PowerAll, 10),
     },
     Control {
-        what: "reads without asking whether it still leads",
+        what: "reads skip the leadership check",
         how: Broken::Failpoint("read-unconfirmed=return"),
         smoke: smoke(Workload::Register, Nemesis::TransferDeaf, 15),
     },
     Control {
-        what: "a leader is given up after a moment of silence",
+        what: "the leader is suspected too early",
         how: Broken::Failpoint("leader-suspected-early=return"),
         smoke: smoke(Workload::Register, Nemesis::Rough, 10),
     },
     Control {
-        what: "votes are not kept",
+        what: "votes are not persisted",
         how: Broken::Failpoint("vote-not-saved=return"),
         smoke: smoke(Workload::Register, Nemesis::KillAll, 12),
     },
     Control {
-        what: "an event is not told",
+        what: "a watch event is dropped",
         how: Broken::Failpoint("event-dropped=2%return"),
         smoke: smoke(Workload::Watch, Nemesis::None, 8),
     },
@@ -114,7 +114,7 @@ pub const CONTROLS: [Control; 11] = [
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
-        what: "an outdated version of a key counts as its newest",
+        what: "the latest-version cache is stale",
         how: Broken::Failpoint("newest-not-replaced=return"),
         smoke: smoke(Workload::Register, Nemesis::None, 8),
     },
@@ -124,13 +124,13 @@ pub const CONTROLS: [Control; 11] = [
         smoke: smoke(Workload::Mix, Nemesis::None, 8),
     },
     Control {
-        what: "clients rely on a lock alone",
+        what: "clients use a lock without fencing",
         how: Broken::Clients,
         smoke: smoke(Workload::LockUnfenced, Nemesis::Pause, 12),
     },
 ];
 
-/// Seeds that a control may need: what it breaks shows in most runs, not in all.
+/// Maximum number of seeds tried per control. A bug shows in most runs, but not all.
 pub const CONTROL_SEEDS: u64 = 4;
 
 const fn smoke(workload: Workload, nemesis: Nemesis, seconds: u64) -> Smoke {

@@ -1,4 +1,4 @@
-//! What a history amounts to in numbers, for the reports.
+//! Summary statistics of a history, for reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::{
     history::{Call, Fault, History, Kind, MemberIndex, Nanos, Outcome, Step},
 };
 
-/// The worst verdict; unknown if nothing was checked.
+/// Returns the worst verdict, or unknown if nothing was checked.
 pub fn overall(checked: &[Checked]) -> Verdict {
     if checked.is_empty() {
         return Verdict::Unknown("nothing was checked".to_owned());
@@ -17,7 +17,7 @@ pub fn overall(checked: &[Checked]) -> Verdict {
     checked.iter().map(|one| one.verdict.clone()).fold(Verdict::Valid, Verdict::and)
 }
 
-/// One operation as the plots see it.
+/// An op or call, reduced to the fields that plots need.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Operation<'a> {
     pub(crate) f: &'a str,
@@ -34,7 +34,7 @@ impl Operation<'_> {
     }
 }
 
-/// The steps; where a workload has none, the calls.
+/// Returns the workload's ops, or its raw calls if it records no ops.
 pub(crate) fn operations<'a>(history: &'a History) -> Vec<Operation<'a>> {
     if history.steps.is_empty() {
         return history.calls.iter().map(of_call).collect();
@@ -57,7 +57,7 @@ fn of_call(call: &Call) -> Operation<'_> {
     Operation { f: call.request.kind(), kind, began, ended, member, error }
 }
 
-/// How many of each kind there were.
+/// Operation counts by completion type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     pub ok: u64,
@@ -83,7 +83,7 @@ impl Counts {
     }
 }
 
-/// How long things took. Each value is one that occurred (nearest rank).
+/// Latency quantiles, by the nearest-rank method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quantiles {
     pub(crate) p50: Nanos,
@@ -93,7 +93,7 @@ pub(crate) struct Quantiles {
 }
 
 impl Quantiles {
-    /// `None` if there are no times.
+    /// Returns `None` if `times` is empty.
     pub(crate) fn of(times: impl IntoIterator<Item = Nanos>) -> Option<Quantiles> {
         let mut times: Vec<_> = times.into_iter().collect();
         times.sort_unstable();
@@ -103,7 +103,7 @@ impl Quantiles {
     }
 }
 
-/// Which members led in which term, by the ending and the samples.
+/// Returns the leaders of each term, from the final state and the samples.
 pub(crate) fn leaders(history: &History) -> BTreeMap<u64, BTreeSet<MemberIndex>> {
     let mut leaders: BTreeMap<u64, BTreeSet<MemberIndex>> = BTreeMap::new();
     for (term, member) in &history.ending.leaders {
@@ -117,12 +117,12 @@ pub(crate) fn leaders(history: &History) -> BTreeMap<u64, BTreeSet<MemberIndex>>
     leaders
 }
 
-/// Terms that had a leader, without the first.
+/// Returns the number of leader changes: terms with a leader, minus one.
 pub(crate) fn leaders_lost(history: &History) -> u64 {
     leaders(history).len().saturating_sub(1) as u64
 }
 
-/// How long after a fault's end the cluster took a write again; `None` if it did not in time.
+/// Returns the time from a fault's end to the next acknowledged write, or `None` on timeout.
 pub(crate) fn recovery(fault: &Fault) -> Option<Nanos> {
     fault.recovered.map(|at| at.saturating_sub(fault.ended))
 }
@@ -131,7 +131,7 @@ pub(crate) fn seconds(nanos: Nanos) -> f64 {
     nanos as f64 / 1e9
 }
 
-/// The last moment that the history knows of, or the run's length where that is later.
+/// Returns the latest timestamp in the history, or the run's duration if greater.
 pub(crate) fn end(history: &History) -> Nanos {
     let steps = history.steps.iter().map(|step| step.ended);
     let calls = history.calls.iter().map(|call| call.ended);
@@ -141,7 +141,7 @@ pub(crate) fn end(history: &History) -> Nanos {
     all.chain([history.run.duration]).max().unwrap_or_default()
 }
 
-/// How long clients were at work, in seconds; never 0.
+/// Returns the workload's duration in seconds. Never 0.
 pub(crate) fn working_seconds(history: &History) -> f64 {
     let duration = match history.run.duration {
         0 => end(history),

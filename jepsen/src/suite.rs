@@ -1,4 +1,4 @@
-//! The sets of runs that `make` has targets for: smoke, matrix, soak.
+//! The smoke, matrix and soak suites.
 
 use std::{
     fs::{self, File},
@@ -21,13 +21,13 @@ use crate::{
     world::isolate,
 };
 
-/// Length of a soak's segment. Valid segments are deleted, so that a soak can last.
+/// Duration of one soak segment. Valid segments are deleted to bound disk usage.
 const SEGMENT_SECONDS: u64 = 600;
 
-/// Exit status of a run in which a promise was broken.
+/// Exit status of a run with a violation.
 const VIOLATED: Option<i32> = Some(1);
 
-/// Where runs and results are kept.
+/// Output locations.
 #[derive(Clone, Debug)]
 pub struct Places {
     /// Histories, reports and logs of runs.
@@ -37,16 +37,17 @@ pub struct Places {
     pub summary: PathBuf,
 }
 
-/// Runs the smoke set, all of which must be valid, and the broken builds, none of which may be.
+/// Runs the smoke tests, which must all be valid, and the controls, which must all be detected.
 ///
-/// # Errors The harness can't do what it wants.
+/// # Errors
+/// Fails on harness errors.
 pub fn smoke(places: &Places, extent: Extent, seed: u64, say: &dyn Fn(&str)) -> Result<ExitCode> {
     let (runs, controls) = (extent.runs(), extent.controls());
     let _machine = isolate::machine()?;
     fs::create_dir_all(&places.runs)?;
     let (begin, mut worst) = (Instant::now(), 0);
     for (number, one) in runs.iter().enumerate() {
-        // The last has a different seed each time, which is printed.
+        // The last run uses a fresh seed, which is printed.
         let seed = if number + 1 == runs.len() { seed } else { number as u64 + 1 };
         let plan = Plan {
             server: Kind::Orrery,
@@ -68,7 +69,7 @@ pub fn smoke(places: &Places, extent: Extent, seed: u64, say: &dyn Fn(&str)) -> 
     let took = begin.elapsed().as_secs();
     let found = controls.len() as u32 - missed;
     say(&format!(
-        "smoke: {} runs, worst exit status {worst}; {found} of {} broken builds found; {took} s",
+        "smoke: {} runs, worst exit status {worst}; {found} of {} injected bugs found; {took} s",
         runs.len(),
         controls.len()
     ));
@@ -76,9 +77,10 @@ pub fn smoke(places: &Places, extent: Extent, seed: u64, say: &dyn Fn(&str)) -> 
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(3)))
 }
 
-/// The server that was built with this.
+/// Returns the path of the `orrery` binary next to this one.
 ///
-/// # Errors The path of this program is unknown.
+/// # Errors
+/// Fails if the current executable's path is unknown.
 pub fn beside() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("orrery"))
 }
@@ -89,7 +91,7 @@ fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bo
         Broken::Clients => {}
         Broken::WithoutSyncing => extra.push("--without-syncing".to_owned()),
         Broken::Failpoint(failpoint) => {
-            // The binary that ORRERY_BIN names may have no failpoints.
+            // ORRERY_BIN may point to a build without failpoints.
             extra.push(format!("--binary={}", beside()?.display()));
             extra.push(format!("--failpoints={failpoint}"));
         }
@@ -104,7 +106,7 @@ fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bo
             seed,
         };
         let (code, out) = run(&plan, &places.runs.join("broken"), &extra)?;
-        // Where clients are at fault, what is found must be a lost element.
+        // For a client-side bug, the violation must be a lost element.
         let is_meant = !matches!(control.how, Broken::Clients) || found(&out).contains("lost");
         if code == VIOLATED && is_meant {
             say(&format!("FOUND with seed {seed}: {}: {}", control.what, found(&out)));
@@ -116,9 +118,10 @@ fn is_found(control: &Control, places: &Places, say: &dyn Fn(&str)) -> Result<bo
     Ok(false)
 }
 
-/// Runs the cells that have no result yet, `jobs` at a time; each result is kept at once.
+/// Runs the pending cells, `jobs` at a time, saving each result immediately.
 ///
-/// # Errors The harness can't do what it wants.
+/// # Errors
+/// Fails on harness errors.
 pub fn matrix(
     places: &Places,
     nemeses: &[String],
@@ -158,10 +161,11 @@ pub fn matrix(
     Ok(ExitCode::from(u8::try_from(codes.into_iter().max().unwrap_or(0)).unwrap_or(3)))
 }
 
-/// Breaks everything at once, segment after segment, for some hours. The number of the next segment
-/// is kept, so that a soak that was stopped goes on where it was.
+/// Runs all faults for `hours`, in segments. The next segment number is persisted, so an
+/// interrupted soak resumes.
 ///
-/// # Errors The harness can't do what it wants.
+/// # Errors
+/// Fails on harness errors.
 pub fn soak(places: &Places, hours: f64, say: &dyn Fn(&str)) -> Result<ExitCode> {
     fs::create_dir_all(&places.runs)?;
     let counter = places.runs.join("soak-segment");
@@ -189,7 +193,7 @@ pub fn soak(places: &Places, hours: f64, say: &dyn Fn(&str)) -> Result<ExitCode>
     Ok(ExitCode::from(u8::try_from(worst).unwrap_or(3)))
 }
 
-/// Carries out a plan in a process of its own; returns its exit status and the run's directory.
+/// Executes `plan` in a subprocess. Returns its exit status and output directory.
 fn run(plan: &Plan, runs: &Path, extra: &[String]) -> Result<(Option<i32>, PathBuf)> {
     let out = runs.join(plan.name());
     let _ = fs::remove_dir_all(&out);
@@ -198,7 +202,7 @@ fn run(plan: &Plan, runs: &Path, extra: &[String]) -> Result<(Option<i32>, PathB
     let status = Command::new(std::env::current_exe()?)
         .args(plan.arguments(&out))
         .args(extra)
-        // We hold the machine's lock already.
+        // This process already holds the machine lock.
         .env(isolate::LOCKED, "1")
         .stdout(printed.try_clone()?)
         .stderr(printed)
@@ -216,8 +220,8 @@ fn tell(plan: &Plan, code: Option<i32>, out: &Path, say: &dyn Fn(&str)) {
     say(&format!("{}: {verdict}", plan.name()));
 }
 
-/// What was printed about the first check that is not valid, and the beginning of its proof;
-/// violations come first.
+/// Returns the start of the output for the first violation or, if there is none, the first unknown
+/// verdict.
 fn found(out: &Path) -> String {
     let printed = fs::read_to_string(out.join("printed.txt")).unwrap_or_default();
     let lines: Vec<&str> = printed.lines().collect();

@@ -1,5 +1,4 @@
-//! What clients do during a run. Each workload is a client's next operation, how a run of it
-//! begins, and what is read at the end.
+//! Workloads. Each defines its setup, a client's next operation, and the final reads.
 
 mod append;
 mod bank;
@@ -36,42 +35,42 @@ use crate::{
 pub enum Workload {
     /// Reads, writes and compare-and-swap of single keys.
     Register,
-    /// Elements that are added, each a key of its own.
+    /// Adds to a set, one key per element.
     Set,
-    /// Additions to one number.
+    /// Adds to a counter.
     Counter,
     /// Transactions that append to lists.
     Append,
     /// Transactions that write registers.
     Wr,
-    /// Transfers between accounts, whose total never changes; also read at old revisions.
+    /// Transfers between accounts with a constant total, also read at old revisions.
     Bank,
-    /// Everything the key space offers, with leases and compaction.
+    /// A mix of all KV operations, with leases and compaction.
     Mix,
-    /// Watchers of every kind, alongside clients that write.
+    /// Watches with varied options, under concurrent writes.
     Watch,
-    /// Leases that are kept for some time and then left to expire.
+    /// Leases that are renewed for a while and then left to expire.
     Lease,
-    /// A lock, and adds that take effect only while their client has it.
+    /// Adds under a lock, fenced on the lock key.
     LockFenced,
-    /// A lock, and adds that rely on it alone: some must be lost, or the harness finds nothing.
+    /// Adds under a lock without fencing. Must lose updates, as a check of the harness.
     LockUnfenced,
-    /// Clients that go from member to member, and read what they and others wrote.
+    /// Clients that switch members and read their own and others' writes.
     Session,
-    /// Reads without a quorum, by clients that stay at a member.
+    /// Serializable reads by clients pinned to one member.
     Serializable,
-    /// Candidates, leaders and their observers.
+    /// Leader election with candidates and observers.
     Election,
 }
 
-/// What the clients of a run share.
+/// State shared by all clients of a run.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// The next value that no operation has used.
+    /// Next unique value.
     next: AtomicU64,
-    /// The newest revision that any answer gave.
+    /// Highest revision in any response.
     newest: AtomicI64,
-    /// The newest revision that the record of all events has seen: nothing above it is compacted.
+    /// Highest revision seen by the reference watcher. Compaction never goes past it.
     recorded: AtomicI64,
     leases: Mutex<Vec<i64>>,
 }
@@ -102,12 +101,12 @@ impl Shared {
     }
 }
 
-/// A client with what it needs to choose its next operation.
+/// A client and the state for generating its operations.
 #[derive(Debug)]
 pub struct Worker {
-    /// Which of the clients it is, from 0 on.
+    /// Zero-based client index.
     pub number: usize,
-    /// How many members there are to go to.
+    /// Cluster size.
     pub members: usize,
     pub client: Client,
     pub random: StdRng,
@@ -151,14 +150,15 @@ impl Workload {
         }
     }
 
-    /// Whether its checker must find a violation; if not, the harness is broken.
+    /// Returns whether the checker must report a violation. If it does not, the harness is faulty.
     pub fn must_fail(self) -> bool {
         self == Workload::LockUnfenced
     }
 
-    /// Writes what the workload needs, before anything is broken.
+    /// Writes the workload's initial data, before any fault.
     ///
-    /// # Errors The cluster does not take it.
+    /// # Errors
+    /// Fails if a write fails.
     pub async fn begin(self, worker: &mut Worker) -> Result<(), Failed> {
         match self {
             Workload::Bank => bank::begin(worker).await,
@@ -178,7 +178,7 @@ impl Workload {
         }
     }
 
-    /// A client's next operation.
+    /// Executes a client's next operation.
     pub async fn step(self, worker: &mut Worker) {
         match self {
             Workload::Register => register::step(worker).await,
@@ -198,9 +198,10 @@ impl Workload {
         }
     }
 
-    /// Reads what a verdict needs, after everything is mended.
+    /// Performs the final reads, after all faults are healed.
     ///
-    /// # Errors The cluster does not answer.
+    /// # Errors
+    /// Fails if a read fails.
     pub async fn end(self, worker: &mut Worker) -> Result<(), Failed> {
         match self {
             Workload::Set => set::end(worker).await,
@@ -220,13 +221,13 @@ impl Workload {
         }
     }
 
-    /// Pause between two operations of a client: all clients together send a few hundred a second.
+    /// Returns the delay between a client's operations, for a total of a few hundred per second.
     pub fn pause(self) -> Duration {
         Duration::from_millis(40)
     }
 }
 
-/// A step under way.
+/// An operation that has been invoked and not yet completed.
 struct Begun {
     process: Process,
     began: Nanos,
@@ -241,7 +242,7 @@ impl Worker {
         Begun { process, began, f, key: key.map(str::to_owned), value }
     }
 
-    /// Notes how a step ended; an answer comes with its revision.
+    /// Records an operation's completion. A success carries its result and revision.
     fn end(&self, begun: Begun, ended: Result<(Value, i64), Failed>) {
         let Begun { process, began, f, key, value } = begun;
         let (kind, result, revision, error) = match ended {

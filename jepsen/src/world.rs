@@ -1,5 +1,4 @@
-//! What a run takes place in: networks, disks and clocks that are the harness's own, and end with
-//! it.
+//! Test environment: private networks, disks and clocks that are torn down with the harness.
 
 pub mod cpu_load;
 pub mod isolate;
@@ -14,19 +13,20 @@ use anyhow::Result;
 pub use network::{Network, Side, Weather};
 pub use testkit::disk::Disk;
 
-/// Hosts for members, without anything that runs on them.
+/// Networks and disks for the members, without their processes.
 #[derive(Debug)]
 pub struct World {
-    /// For logs, images and whatever else the run leaves.
+    /// Holds logs, disk images and other artifacts.
     pub directory: PathBuf,
     pub network: Network,
     pub disks: Vec<Disk>,
 }
 
 impl World {
-    /// Makes hosts for this many members, below a directory that exists.
+    /// Creates `hosts` hosts under an existing directory.
     ///
-    /// # Errors This machine can't do it; the tool that failed says why.
+    /// # Errors
+    /// Fails with the underlying tool's error if this machine lacks support.
     pub fn make(directory: &Path, hosts: usize) -> Result<World> {
         let network = Network::make(hosts)?;
         let disks: Result<Vec<Disk>> =

@@ -1,4 +1,4 @@
-//! The binary as people meet it. Runs need root and are `make jepsen-smoke`.
+//! CLI tests. Actual runs require root and are covered by `make jepsen-smoke`.
 
 use std::process::{Command, Output};
 
@@ -21,7 +21,7 @@ fn a_history_that_is_none_is_a_failure_of_the_harness() {
 fn names_that_do_not_exist_are_refused_with_those_that_do() {
     let output = jepsen(&["run", "--workload", "no-such"]);
     let text = String::from_utf8(output.stderr).unwrap();
-    // Not clap's 2, which says that a history could not be judged.
+    // Not clap's 2, which would mean an unknown verdict.
     assert_eq!(output.status.code(), Some(3));
     assert!(text.contains("no-such") && text.contains("register"), "{text}");
 }

@@ -1,8 +1,8 @@
-//! What must be true of a history, whatever happened to the members.
+//! History checker: verifies the invariants that must hold under any fault.
 //!
-//! The first watcher sees every revision. Its events are explained, revision by revision, by the
-//! writes that clients sent, and carried out on the model; every answer that anybody got is then
-//! compared with what the model would have said at that revision.
+//! The first watcher observes every revision. Each revision is attributed to a client write, which
+//! is replayed on the model. Every response is then compared with the model's response at that
+//! revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,12 +24,12 @@ use super::{
     levels,
 };
 
-/// Clocks stand still within a step, so times are right to a few of them.
+/// Tolerance for timestamps. Clocks advance only between steps, so they are off by a few steps.
 const CLOCK_SLACK_MS: u64 = 5;
 
 type Verdict = Result<(), String>;
 
-/// `last` is the revision at which all members agreed.
+/// Checks the history. `last` is the revision on which all members converged.
 pub(crate) fn check(book: &Book, last: i64) -> Verdict {
     let revisions = whole_history(&book.watchers[0], last)?;
     for watcher in &book.watchers {
@@ -43,14 +43,14 @@ pub(crate) fn check(book: &Book, last: i64) -> Verdict {
     check_leases(book)
 }
 
-/// The events of each revision, from the watcher that watches everything.
+/// Groups the events of the full-keyspace watcher by revision.
 fn whole_history(watcher: &Watcher, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
     let mut revisions: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     let mut newest = 1;
     for (moment, event) in &watcher.events {
         let revision = kv(event).mod_revision;
         if revision != newest && revision != newest + 1 {
-            return Err(format!("{moment:?}: event of revision {revision} behind {newest}"));
+            return Err(format!("{moment:?}: event at revision {revision} follows {newest}"));
         }
         newest = revision;
         revisions.entry(revision).or_default().push(event.clone());
@@ -69,7 +69,7 @@ fn is_put(event: &Event) -> bool {
     event.r#type == EventType::Put as i32
 }
 
-/// Nothing missed, nothing repeated, all in order.
+/// Checks that the watcher received every event exactly once and in order.
 fn check_watcher(watcher: &Watcher, revisions: &BTreeMap<i64, Vec<Event>>, last: i64) -> Verdict {
     let range = KeyRange::from_wire(watcher.key.into(), watcher.range_end.into());
     let in_gap = |at: i64| watcher.gaps.iter().any(|(from, to)| (*from..*to).contains(&at));
@@ -85,18 +85,18 @@ fn check_watcher(watcher: &Watcher, revisions: &BTreeMap<i64, Vec<Event>>, last:
         (0..told.len().max(expected.len())).find(|at| told.get(*at) != expected.get(*at))
     {
         let (told, expected) = (told.get(at), expected.get(at));
-        return Err(format!("watcher {}: told {told:?} instead of {expected:?}", watcher.name));
+        return Err(format!("watcher {}: got {told:?}, expected {expected:?}", watcher.name));
     }
     Ok(())
 }
 
-/// Writes by what became of them.
+/// Writes grouped by outcome.
 struct Writes<'a> {
-    /// Those that made a new revision.
+    /// Acknowledged writes that created a revision.
     by_revision: BTreeMap<i64, &'a Write>,
-    /// Acknowledged ones that changed nothing.
+    /// Acknowledged writes that changed nothing.
     idle: BTreeMap<i64, Vec<&'a Write>>,
-    /// Those of unknown outcome, by the value they put.
+    /// Writes with an unknown outcome, keyed by the value written.
     unknown: BTreeMap<Bytes, &'a Write>,
     unknown_deletes: Vec<&'a Write>,
 }
@@ -131,11 +131,11 @@ fn changed(reply: &Reply) -> bool {
         Reply::Put(_) => true,
         Reply::DeleteRange(deleted) => deleted.deleted > 0,
         Reply::Txn(txn) => txn.succeeded,
-        other => panic!("{other:?} is no answer to a client's write"),
+        other => panic!("unexpected reply to a write: {other:?}"),
     }
 }
 
-/// The value by which a write is known; deletions have none.
+/// Returns the unique value that identifies a write, or `None` for a delete.
 fn value_of(operation: &Operation) -> Option<Bytes> {
     match operation {
         Operation::Put(put) => Some(put.value.clone()),
@@ -150,7 +150,7 @@ fn value_of(operation: &Operation) -> Option<Bytes> {
     }
 }
 
-/// Carries out what explains each revision, and compares events and answers.
+/// Replays the write behind each revision on the model, comparing events and replies.
 fn replay(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Result<KeySpace, String> {
     let mut writes = sort_out(book)?;
     let mut model = KeySpace::new();
@@ -163,7 +163,7 @@ fn replay(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Result<KeySpace
             None => expiry(events, &model, *revision)?,
         };
         let reply = model.apply(&operation).map_err(|rejection| {
-            format!("{operation:?} at {revision} should have been refused: {rejection:?}")
+            format!("{operation:?} at {revision} should have been rejected: {rejection:?}")
         })?;
         if model.revision() != *revision {
             return Err(format!("{operation:?} does not explain revision {revision}: {events:?}"));
@@ -172,20 +172,20 @@ fn replay(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Result<KeySpace
         if let Some(Write { fate: Fate::Done(told, _), .. }) = write
             && *told != reply
         {
-            return Err(format!("{operation:?} at {revision}: told {told:?}, not {reply:?}"));
+            return Err(format!("{operation:?} at {revision}: got {told:?}, want {reply:?}"));
         }
     }
     check_idle(&model, writes.idle.remove(&model.revision()))?;
     if let Some((revision, write)) = writes.by_revision.pop_first() {
-        return Err(format!("acknowledged and lost: {write:?} at {revision}"));
+        return Err(format!("lost acknowledged write: {write:?} at {revision}"));
     }
     match writes.idle.pop_first() {
-        Some((revision, writes)) => Err(format!("{writes:?} at {revision}, which never was")),
+        Some((revision, writes)) => Err(format!("{writes:?} at nonexistent revision {revision}")),
         None => Ok(model),
     }
 }
 
-/// The write that made a revision; `None` for the end of a lease.
+/// Returns the write that created `revision`, or `None` for a lease expiry.
 fn explain<'a>(
     writes: &mut Writes<'a>,
     model: &KeySpace,
@@ -207,7 +207,8 @@ fn explain<'a>(
     Some(writes.unknown_deletes.remove(found))
 }
 
-/// A revoked lease deletes the keys attached to it. No lease has more than one here.
+/// Returns the delete equivalent to a lease expiry. Each lease has at most one key in this
+/// workload.
 fn expiry(events: &[Event], model: &KeySpace, revision: i64) -> Result<Operation, String> {
     match events {
         [event] if !is_put(event) => {
@@ -216,21 +217,21 @@ fn expiry(events: &[Event], model: &KeySpace, revision: i64) -> Result<Operation
                 Some(before) if before.lease != 0 => {
                     Ok(Operation::DeleteRange(DeleteRangeRequest { key, ..Default::default() }))
                 }
-                before => Err(format!("nobody deleted {before:?} at {revision}")),
+                before => Err(format!("unexplained delete of {before:?} at {revision}")),
             }
         }
-        _ => Err(format!("nobody wrote revision {revision}: {events:?}")),
+        _ => Err(format!("no write explains revision {revision}: {events:?}")),
     }
 }
 
-/// Acknowledged writes that changed nothing, at the revision they were told.
+/// Checks acknowledged no-op writes against the model at the revision they returned.
 fn check_idle(model: &KeySpace, writes: Option<Vec<&Write>>) -> Verdict {
     for write in writes.into_iter().flatten() {
         let mut attempt = model.clone();
         let reply = attempt.apply(&write.operation);
         let Fate::Done(told, revision) = &write.fate else { continue };
         if reply.as_ref() != Ok(told) || attempt.revision() != *revision {
-            return Err(format!("{write:?}: the model says {reply:?}"));
+            return Err(format!("{write:?}: expected {reply:?}"));
         }
     }
     Ok(())
@@ -246,17 +247,17 @@ fn check_events(model: &KeySpace, revision: i64, events: &[Event]) -> Verdict {
     let told_gone: BTreeSet<&Bytes> = deleted().collect();
     match put == told_put && gone == told_gone && deleted().count() == gone.len() {
         true => Ok(()),
-        false => Err(format!("revision {revision}: {events:?} instead of {put:?}, {gone:?} gone")),
+        false => Err(format!("revision {revision}: got {events:?}, want {put:?}, del {gone:?}")),
     }
 }
 
-/// Events that tell the version before tell the right one.
+/// Checks `prev_kv` of every event that has one.
 fn check_previous(book: &Book, model: &KeySpace) -> Verdict {
     for (_, event) in book.watchers.iter().flat_map(|watcher| &watcher.events) {
         let Some(told) = &event.prev_kv else { continue };
         let before = model.at(kv(event).mod_revision - 1).get(&kv(event).key);
         if before != Some(told) {
-            return Err(format!("{event:?} was {before:?} before"));
+            return Err(format!("{event:?}: expected prev_kv {before:?}"));
         }
     }
     Ok(())
@@ -265,19 +266,20 @@ fn check_previous(book: &Book, model: &KeySpace) -> Verdict {
 fn check_reads(book: &Book, model: &KeySpace) -> Verdict {
     for read in &book.reads {
         if read.revision > model.revision() {
-            return Err(format!("{read:?} saw what never was"));
+            return Err(format!("{read:?} observed a nonexistent revision"));
         }
         let mut request = read.request.clone();
         request.revision = read.revision;
         let expected = model.range(&request).map_err(|rejection| format!("{rejection:?}"))?;
         if expected.kvs != read.response.kvs || expected.count != read.response.count {
-            return Err(format!("{read:?}: the model says {expected:?}"));
+            return Err(format!("{read:?}: expected {expected:?}"));
         }
     }
     Ok(())
 }
 
-/// What began after somebody knew of a revision comes after it.
+/// Checks real-time order: an operation that starts after a client observed a revision must not be
+/// ordered before that revision.
 fn check_order(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Verdict {
     let mut known: Vec<(u64, i64)> = Vec::new();
     let done = |write: &Write| match write.fate {
@@ -301,7 +303,7 @@ fn check_order(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Verdict {
     for read in &book.reads {
         let known = before(read.began);
         if read.freshness == Freshness::Linearizable && read.revision < known {
-            return Err(format!("stale: {known} was known before {read:?}"));
+            return Err(format!("stale read: {known} was observed before {read:?}"));
         }
     }
     let value_at = revisions.iter().flat_map(|(revision, events)| {
@@ -319,13 +321,13 @@ fn check_order(book: &Book, revisions: &BTreeMap<i64, Vec<Event>>) -> Verdict {
         };
         let known = before(write.began);
         if revision.is_some_and(|it| it < known || is_new && it == known) {
-            return Err(format!("{known} was known before {write:?}, which is at {revision:?}"));
+            return Err(format!("{known} was observed before {write:?} at {revision:?}"));
         }
     }
     check_members(book)
 }
 
-/// A member does not go back while it runs.
+/// Checks that reads from one member are monotonic between restarts.
 fn check_members(book: &Book) -> Verdict {
     let mut by_member: BTreeMap<(usize, u64), Vec<_>> = BTreeMap::new();
     for read in &book.reads {
@@ -338,14 +340,14 @@ fn check_members(book: &Book) -> Verdict {
             if let Some(newer) =
                 earlier.max_by_key(|it| it.revision).filter(|it| it.revision > read.revision)
             {
-                return Err(format!("the member went back: {newer:?}, then {read:?}"));
+                return Err(format!("non-monotonic read: {newer:?}, then {read:?}"));
             }
         }
     }
     Ok(())
 }
 
-/// A lease that was kept alive lived at least as long as promised.
+/// Checks that no lease expired within its TTL of the last acknowledged renewal.
 fn check_leases(book: &Book) -> Verdict {
     let all = &book.watchers[0];
     let mut gone: BTreeMap<i64, u64> = BTreeMap::new();
@@ -364,7 +366,7 @@ fn check_leases(book: &Book) -> Verdict {
         let lease = &book.leases[&id];
         let newest = lease.renewed.iter().copied().max();
         if newest.is_some_and(|newest| at + CLOCK_SLACK_MS < newest + lease.ttl_ms) {
-            return Err(format!("lease {id} was gone at {at}: {lease:?}"));
+            return Err(format!("lease {id} expired early at {at}: {lease:?}"));
         }
     }
     Ok(())

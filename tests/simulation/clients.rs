@@ -1,4 +1,4 @@
-//! Clients: they write, read, watch and keep leases, and note what they are told.
+//! Simulated clients that write, read, watch and renew leases, recording results in the history.
 
 use std::{
     sync::{
@@ -34,22 +34,22 @@ use super::{
     machine::{MEMBERS, Roles},
 };
 
-/// A client gives up after this, later than a member does.
+/// Client timeout. Longer than the member's request timeout.
 const PATIENCE: Duration = Duration::from_millis(2500);
 
 const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone)]
 pub(crate) struct Shared {
     pub roles: Roles,
     pub doors: [Door; MEMBERS],
-    /// How often each member has started.
+    /// Start count of each member.
     pub starts: Arc<[AtomicU64; MEMBERS]>,
     pub history: History,
-    /// No new requests, please.
+    /// Set when clients must stop issuing requests.
     pub finishing: Arc<AtomicBool>,
-    /// Chooses the calls that are cancelled, and where; `None` for a client that cancels none.
+    /// Picks which calls to cancel, and at which await. `None` disables cancellation.
     pub cancels: Option<Arc<Mutex<StdRng>>>,
 }
 
@@ -57,7 +57,7 @@ impl Shared {
     pub(crate) async fn call(&self, member: usize, request: Request) -> Result<Reply, Trouble> {
         let waits = self.cancels.as_ref().and_then(|random| {
             let mut random = random.lock().unwrap();
-            // Most calls wait once or twice; those that meet a fault wait more often.
+            // Most calls yield once or twice; calls that hit a fault yield more often.
             random.random_bool(0.1).then(|| [1, 1, 2, 2, 3, 4, 6][random.random_range(0..7)])
         });
         let request = match waits {
@@ -70,7 +70,7 @@ impl Shared {
         answer
     }
 
-    /// The same for a client that has a tenth of its calls dropped halfway.
+    /// Returns a context that cancels 10% of its calls in flight.
     pub(crate) fn cancelling(self, seed: u64) -> Shared {
         Shared { cancels: Some(Arc::new(Mutex::new(StdRng::seed_from_u64(!seed)))), ..self }
     }
@@ -79,13 +79,13 @@ impl Shared {
         self.finishing.load(Ordering::Relaxed)
     }
 
-    /// Carries out a write and notes it; the revision after it if it was acknowledged.
+    /// Executes and records a write. Returns the resulting revision if it was acknowledged.
     pub(crate) async fn write(&self, member: usize, operation: Operation) -> Result<i64, Trouble> {
         let request = match operation.clone() {
             Operation::Put(put) => Request::Put(put),
             Operation::DeleteRange(delete) => Request::Delete(delete),
             Operation::Txn(txn) => Request::Txn(txn),
-            other => panic!("clients do not write {other:?}"),
+            other => panic!("unsupported write: {other:?}"),
         };
         let began = self.history.now();
         let reply = self.call(member, request).await;
@@ -96,7 +96,7 @@ impl Shared {
                 (delete.header.unwrap().revision, state_machine::Reply::DeleteRange(delete))
             }
             Reply::Txn(txn) => (txn.header.unwrap().revision, state_machine::Reply::Txn(txn)),
-            other => panic!("{other:?} is no answer to a write"),
+            other => panic!("unexpected reply to a write: {other:?}"),
         });
         self.history.note(|| {
             let result = result.as_ref().map(|(revision, _)| revision);
@@ -159,7 +159,7 @@ fn request(request: request_op::Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// Changes two keys if the first is still as it was.
+/// Builds a txn that writes `key` and a copy of it if `key` is still at `mod_revision`.
 fn compare_and_swap(key: &str, mod_revision: i64, value: String) -> TxnRequest {
     let compare = Compare {
         result: CompareResult::Equal as i32,
@@ -179,7 +179,7 @@ fn compare_and_swap(key: &str, mod_revision: i64, value: String) -> TxnRequest {
     }
 }
 
-/// Writes and reads at one member, and goes to another when there is trouble.
+/// Issues random reads and writes to one member, switching members on error.
 pub(crate) async fn work(shared: Shared, client: usize, seed: u64) {
     let shared = shared.cancelling(seed);
     let mut random = StdRng::seed_from_u64(seed);
@@ -216,7 +216,7 @@ pub(crate) async fn work(shared: Shared, client: usize, seed: u64) {
     }
 }
 
-/// Takes the key as it stands, perhaps stale, and tries to replace it.
+/// Reads the key (possibly stale), then attempts a compare-and-swap.
 async fn swap(shared: &Shared, member: usize, key: &str, value: String) -> bool {
     let seen = shared.call(member, Request::Range(range(key, ""), Freshness::Any)).await;
     let Ok(Reply::Range(seen, _)) = seen else { return false };
@@ -225,7 +225,7 @@ async fn swap(shared: &Shared, member: usize, key: &str, value: String) -> bool 
     shared.write(member, Operation::Txn(swap)).await.is_ok()
 }
 
-/// Watches a range through one member after the other, until the end of the run.
+/// Watches a range until the run ends, resuming on a random member whenever the stream closes.
 pub(crate) async fn watch(shared: Shared, index: usize, seed: u64) {
     let shared = shared.cancelling(seed);
     let mut random = StdRng::seed_from_u64(seed);
@@ -246,7 +246,7 @@ pub(crate) async fn watch(shared: Shared, index: usize, seed: u64) {
             sleep(Duration::from_millis(50)).await;
             continue;
         };
-        // Some go elsewhere for no reason.
+        // Also switch members at random, even if the stream is healthy.
         let stay = Duration::from_millis(random.random_range(500..6000));
         let receive = async {
             while let Some(response) = responses.recv().await {
@@ -260,7 +260,7 @@ pub(crate) async fn watch(shared: Shared, index: usize, seed: u64) {
     }
 }
 
-/// Notes what a watcher was told; whether its stream goes on.
+/// Records a watch response. Returns `false` if the watch was cancelled.
 fn take(history: &History, index: usize, response: WatchResponse) -> bool {
     let moment = history.now();
     history.note(|| {
@@ -283,7 +283,7 @@ fn take(history: &History, index: usize, response: WatchResponse) -> bool {
     !response.canceled
 }
 
-/// The watchers of every run; the first sees everything.
+/// Returns the watchers used in every run. The first covers the whole keyspace.
 pub(crate) fn watchers() -> Vec<Watcher> {
     let watcher = |name, key, range_end| Watcher {
         name,
@@ -297,7 +297,7 @@ pub(crate) fn watchers() -> Vec<Watcher> {
     vec![watcher("all", "\0", "\0"), watcher("range", "a", "d"), watcher("key", "b", "")]
 }
 
-/// Grants a lease, attaches a key, keeps it alive for a while, and lets it go; again and again.
+/// Repeatedly grants a lease, attaches a key, renews it a few times and lets it expire.
 pub(crate) async fn keep_leases(shared: Shared, client: usize, seed: u64) {
     let shared = shared.cancelling(seed);
     let mut random = StdRng::seed_from_u64(seed);
@@ -355,12 +355,12 @@ async fn keep_lease(shared: &Shared, id: i64, ttl: i64, random: &mut StdRng) {
             Ok(Reply::KeptAlive(None)) => {
                 return noted(history, id, |lease| lease.gone = Some(history.ms()));
             }
-            Ok(other) => panic!("{other:?} is no answer to a keep-alive"),
+            Ok(other) => panic!("unexpected reply to a keep-alive: {other:?}"),
             Err(_) => member = random.random_range(0..MEMBERS),
         }
     }
 }
 
 fn noted(history: &History, id: i64, change: impl FnOnce(&mut Lease)) {
-    change(history.book().leases.get_mut(&id).expect("noted when it was begun"));
+    change(history.book().leases.get_mut(&id).expect("lease is recorded before grant"));
 }

@@ -1,8 +1,7 @@
-//! Three members under faults, from many seeds.
+//! Runs a three-member cluster under faults, over many seeds.
 //!
-//! `ORRERY_SIM_SEED=7` runs one seed and prints all that happens; `ORRERY_SIM_SEEDS=2000` runs so
-//! many, from `ORRERY_SIM_FROM` on. `ORRERY_SIM_LOG=orrery=debug` prints the members' logs with the
-//! one seed.
+//! `ORRERY_SIM_SEED=7` runs one seed and prints its full trace; add `ORRERY_SIM_LOG=orrery=debug`
+//! for member logs. `ORRERY_SIM_SEEDS=2000` runs that many seeds, starting at `ORRERY_SIM_FROM`.
 
 use std::{
     env,
@@ -22,15 +21,15 @@ use super::{
     world::{Finding, Report, joining, run},
 };
 
-/// A sample for every change; `make simulate` runs thousands.
+/// Small sample for regular test runs. `make simulate` runs thousands.
 const SEEDS: u64 = 16;
 const SEEDS_WITH_A_WITNESS: u64 = 8;
 const SEEDS_WITH_A_JOIN: u64 = 8;
 
-/// What is done with a seed.
+/// Runs one seed.
 type Run = fn(u64) -> Result<Report, Finding>;
 
-/// Lines of a run that failed that are shown; the seed shows them all.
+/// Number of trailing trace lines printed on failure. Rerun the seed for the full trace.
 const LINES_SHOWN: usize = 30;
 
 fn number(variable: &str) -> Option<u64> {
@@ -38,7 +37,7 @@ fn number(variable: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("{variable}={value} is not a number")))
 }
 
-/// Runs seeds on every core until one is wrong; coverage of all, and what was found.
+/// Runs seeds on all cores until one fails. Returns per-seed coverage and the failures.
 fn run_all(run: Run, from: u64, count: u64) -> (Vec<Coverage>, Vec<(u64, Finding)>) {
     let (next, covered, findings) =
         (AtomicU64::new(from), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -68,7 +67,7 @@ fn show(seed: u64, finding: &Finding) {
         eprintln!("{line}");
     }
     eprintln!("seed {seed}: {}", finding.what);
-    eprintln!("again, with all that happens: make simulate SEED={seed} (and WITNESS=1 or JOIN=1)");
+    eprintln!("for the full trace: make simulate SEED={seed} (and WITNESS=1 or JOIN=1)");
 }
 
 #[test]
@@ -84,10 +83,10 @@ fn a_member_that_joins_again_under_faults_keeps_every_promise() {
 #[test]
 fn a_witness_among_members_under_faults_keeps_every_promise() {
     let total = check_promises(|seed| run(seed, WITH_A_WITNESS, Broken::Not), SEEDS_WITH_A_WITNESS);
-    assert!(total.is_none_or(|total| total.terms_lent > 0), "nobody needed the witness's log");
+    assert!(total.is_none_or(|total| total.terms_lent > 0), "the witness's log was never used");
 }
 
-/// What all seeds have covered; nothing when a single one is run.
+/// Runs the seeds and returns their total coverage, or `None` in single-seed mode.
 fn check_promises(run: Run, seeds: u64) -> Option<Coverage> {
     if let Some(seed) = number("ORRERY_SIM_SEED") {
         if let Ok(filter) = env::var("ORRERY_SIM_LOG") {
@@ -112,13 +111,13 @@ fn check_promises(run: Run, seeds: u64) -> Option<Coverage> {
     let total = covered.iter().copied().reduce(Coverage::plus).unwrap_or_default();
     let effective = covered.iter().filter(|coverage| coverage.is_effective()).count();
     eprintln!(
-        "{} seeds in {:?}, {effective} with effect: {total:?}",
+        "{} seeds in {:?}, {effective} effective: {total:?}",
         covered.len(),
         begin.elapsed()
     );
     let seeds: Vec<u64> = findings.iter().map(|(seed, _)| *seed).collect();
-    assert!(seeds.is_empty(), "findings at seeds {seeds:?}");
-    assert!(effective * 4 >= covered.len() * 3, "the faults did too little");
+    assert!(seeds.is_empty(), "failed seeds: {seeds:?}");
+    assert!(effective * 4 >= covered.len() * 3, "too few effective runs");
     assert!(total.cancelled > 0, "no call was cancelled");
     Some(total)
 }
@@ -154,24 +153,24 @@ fn trace(outcome: &Result<Report, Finding>) -> &[String] {
     }
 }
 
-/// Whether one of the first seeds finds that the build is broken, and by what.
+/// Asserts that one of the first `seeds` seeds detects the injected bug.
 #[track_caller]
 fn check_found(broken: Broken, seeds: u64) {
     check_found_by(broken, seeds, "");
 }
 
-/// The same, by what the words of a complaint begin with.
+/// Like [`assert_detected`], but the failure message must start with `prefix`.
 #[track_caller]
 fn check_found_by(broken: Broken, seeds: u64, words: &str) {
     for seed in 1..=seeds {
         if let Err(finding) = run(seed, VOTERS, broken)
             && finding.what.starts_with(words)
         {
-            eprintln!("{broken:?} is found by seed {seed}: {:.300}", finding.what);
+            eprintln!("{broken:?} detected by seed {seed}: {:.300}", finding.what);
             return;
         }
     }
-    panic!("{broken:?} is not found by {seeds} seeds");
+    panic!("{broken:?} not detected in {seeds} seeds");
 }
 
 #[test]
@@ -212,56 +211,52 @@ fn a_round_that_is_answered_with_what_was_true_before_it_is_found_by_bounded_rea
     check_found_by(Broken::Flattered(Lie::Echoed), 20, "too old:");
 }
 
-/// For all runs of the process, so it is run alone: `cargo test --test simulation --
-/// --ignored stamps_rounds_late`.
+/// Failpoints are process-wide, so run this test and the following ones alone, e.g. `cargo test
+/// --test simulation -- --ignored late_timestamp`.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_beacon_that_stamps_rounds_late_is_found_by_bounded_reads() {
     fail::cfg("freshness-stamped-late", "return").unwrap();
     check_found_by(Broken::Not, 100, "too old:");
 }
 
-/// Run alone, as the one before.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_newer_command_that_a_member_does_not_know_is_found() {
     fail::cfg("format-not-asked", "return").unwrap();
     check_found(Broken::Not, 20);
 }
 
-/// Run alone, as the one before.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_raft_that_starts_anew_without_its_vote_is_found() {
     fail::cfg("vote-not-read", "return").unwrap();
     check_found(Broken::WhereRaftRestarts, 100);
 }
 
-/// Run alone, as the one before.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_lost_write_that_is_proposed_again_at_once_is_found() {
     fail::cfg("lost-proposals-repeated", "return").unwrap();
     check_found(Broken::Not, 100);
 }
 
-/// Run alone, as the one before.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_count_that_misses_deletions_is_found() {
     fail::cfg("deletions-not-counted", "return").unwrap();
     check_found(Broken::Not, 20);
 }
 
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn an_outdated_newest_version_is_found() {
     fail::cfg("newest-not-replaced", "return").unwrap();
     check_found(Broken::Not, 20);
 }
 
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_compaction_that_leaves_versions_in_the_index_is_found() {
     fail::cfg("replaced-versions-stay", "return").unwrap();
     check_found(Broken::Not, 20);

@@ -1,4 +1,4 @@
-//! The end of a run: faults are over, and the cluster has to come to rest and agree.
+//! Final phase of a run: faults have stopped, and the cluster must converge.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -15,46 +15,45 @@ use super::{
     machine::MEMBERS,
 };
 
-/// A cluster that is left in peace elects a leader and has everybody caught up by then.
+/// Time allowed for a fault-free cluster to elect a leader and catch up all members.
 const RECOVERY: Duration = Duration::from_secs(8);
 
-/// How long members wait for the answer to a hello, and then before they try again. Unlike TCP, the
-/// simulated network never repeats one that a cut has swallowed. A leader may lack its quorum for
-/// that long, even after a write has gone through, and ends no lease meanwhile.
+/// Peer handshake timeout plus retry backoff. Unlike TCP, the simulated network never retransmits a
+/// hello dropped by a partition. A leader may lack a quorum for this long, even after a successful
+/// write, and expires no leases meanwhile.
 const HANDSHAKE: Duration = Duration::from_secs(6);
 
-/// The longest lease lives two seconds. Twice that, an election for each of the two times that a
-/// leader may have changed meanwhile, and the leader's turn.
+/// Twice the longest TTL (2 s), plus two possible elections and one leader tick.
 const LEASES_GONE: Duration = Duration::from_secs(6);
 
 const POLL: Duration = Duration::from_millis(20);
 
-/// Waits until all members agree and all watchers have seen it; the last revision.
+/// Waits until all members and watchers converge. Returns the final revision.
 ///
 /// # Errors
-/// It takes too long, or members differ.
+/// Fails on timeout or if members diverge.
 pub(crate) async fn wait(shared: Shared, work: Vec<JoinHandle<()>>) -> Result<i64, String> {
     let connected = Instant::now() + HANDSHAKE;
-    bounded(RECOVERY, "no write goes through", write_somewhere(&shared, "recovered")).await?;
+    bounded(RECOVERY, "no write succeeded", write_somewhere(&shared, "recovered")).await?;
     shared.finishing.store(true, Ordering::Relaxed);
     for client in work {
         client.await.map_err(|error| error.to_string())?;
     }
     let limit = connected.saturating_duration_since(Instant::now()) + LEASES_GONE;
-    bounded(limit, "leases outlive their time", leases_gone(&shared)).await?;
+    bounded(limit, "leases did not expire", leases_gone(&shared)).await?;
     let written =
-        bounded(RECOVERY, "no last write goes through", write_somewhere(&shared, "last")).await?;
+        bounded(RECOVERY, "final write failed", write_somewhere(&shared, "last")).await?;
     loop {
-        let last = bounded(RECOVERY, "members do not catch up", all_at(&shared, written)).await?;
+        let last = bounded(RECOVERY, "members did not catch up", all_at(&shared, written)).await?;
         check_hashes(&shared, last).await?;
-        bounded(RECOVERY, "proposals keep their waiters", no_proposals(&shared)).await?;
-        bounded(RECOVERY, "watchers do not catch up", watchers_at(&shared, written, last)).await?;
+        bounded(RECOVERY, "proposals did not drain", no_proposals(&shared)).await?;
+        bounded(RECOVERY, "watchers did not catch up", watchers_at(&shared, written, last)).await?;
         // A write whose client timed out or cancelled it may have been applied meanwhile.
         let seen = shared.history.book().watchers.iter().map(|it| it.next - 1).fold(last, i64::max);
         if seen == last {
             return Ok(last);
         }
-        bounded(RECOVERY, "members lack a revision that was watched", all_at(&shared, seen))
+        bounded(RECOVERY, "members did not reach watched revision", all_at(&shared, seen))
             .await?;
     }
 }
@@ -67,7 +66,7 @@ async fn bounded<T>(
     timeout(limit, wait).await.map_err(|_| format!("{complaint} within {limit:?}"))
 }
 
-/// Writes a key that every watcher watches, at whichever member takes it.
+/// Writes a key covered by every watcher, retrying across members until one succeeds.
 async fn write_somewhere(shared: &Shared, value: &str) -> i64 {
     for attempt in 0u64.. {
         let operation = Operation::Put(put("b", format!("{value}-{attempt}"), 0));
@@ -77,10 +76,10 @@ async fn write_somewhere(shared: &Shared, value: &str) -> i64 {
         }
         sleep(POLL).await;
     }
-    unreachable!("attempts do not end")
+    unreachable!("retries are unbounded")
 }
 
-/// Of all members that hold keys.
+/// Returns the summaries of all non-witness members.
 async fn summaries(shared: &Shared, revision: i64) -> Option<Vec<Summary>> {
     let mut summaries = Vec::new();
     for member in (0..MEMBERS).filter(|member| shared.roles[*member] != Role::Witness) {
@@ -102,7 +101,7 @@ async fn leases_gone(shared: &Shared) {
     }
 }
 
-/// Cancelled calls have left no waiter behind.
+/// Waits until no proposal is pending, which shows that cancelled calls leak no waiters.
 async fn no_proposals(shared: &Shared) {
     while !summaries(shared, 1 << 40)
         .await
@@ -125,9 +124,9 @@ async fn all_at(shared: &Shared, revision: i64) -> i64 {
 }
 
 async fn check_hashes(shared: &Shared, revision: i64) -> Result<(), String> {
-    let all = summaries(shared, revision).await.ok_or("a member is gone")?;
+    let all = summaries(shared, revision).await.ok_or("a member is down")?;
     let differs = all.iter().any(|summary| summary.hash.is_none() || summary.hash != all[0].hash);
-    if differs { Err(format!("members differ at {revision}: {all:?}")) } else { Ok(()) }
+    if differs { Err(format!("members diverge at {revision}: {all:?}")) } else { Ok(()) }
 }
 
 async fn watchers_at(shared: &Shared, written: i64, last: i64) {

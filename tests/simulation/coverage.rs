@@ -1,10 +1,10 @@
-//! What a run has covered.
+//! Coverage counters of a simulation run.
 
 use server::node::Freshness;
 
 use super::history::{Book, Fate};
 
-/// How much happened in a run.
+/// Counts of the operations and faults in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
     pub acknowledged: u64,
@@ -14,7 +14,7 @@ pub(crate) struct Coverage {
     pub bounded: u64,
     pub sessions: u64,
     pub terms_led: u64,
-    /// By a witness, of these.
+    /// Subset of `terms_led` in which a witness was leader.
     pub terms_lent: u64,
     pub kills: u64,
     pub power_losses: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Coverage {
     pub retimed: u64,
     pub compactions: u64,
     pub snapshots: u64,
-    /// Runs in which all members came to be ready for a newer format.
+    /// Runs in which all members became ready for a newer format.
     pub raised: u64,
     pub watchers_resumed: u64,
     pub watch_gaps: u64,
@@ -35,13 +35,12 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    /// A run in which nothing was acknowledged, or in which one member led from beginning to end,
-    /// says little.
+    /// Returns whether the run is meaningful: it acknowledged a write and changed leaders.
     pub(crate) fn is_effective(&self) -> bool {
         self.acknowledged > 0 && self.terms_led > 1
     }
 
-    /// The same with what clients have seen.
+    /// Fills in the counters derived from the client history.
     pub(crate) fn with(self, book: &Book) -> Coverage {
         let count = |number: usize| number as u64;
         let fates = |wanted: fn(&Fate) -> bool| {

@@ -1,5 +1,4 @@
-//! A member's door: where clients' requests go in, and how a member that is gone looks from
-//! outside.
+//! In-process client endpoint of a member. Also models how a crash appears to clients.
 
 use std::{
     future::poll_fn,
@@ -22,7 +21,7 @@ use server::node::{self, Caller, Freshness, Node, Serves, Who};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Requests that wait while a member stands still; more are refused.
+/// Maximum number of requests queued while a member is paused. Further requests are rejected.
 const QUEUED: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -38,11 +37,11 @@ pub(crate) enum Request {
     MoveLeader(MemberId),
     Watch(WatchCreateRequest),
     Summary(i64),
-    /// After the loss of a majority, which is accepted.
+    /// Forces recovery from quorum loss, accepting data loss.
     Recover,
-    /// Where there are none yet.
+    /// Sets the initial rate limits.
     SetBudgets(Budgets),
-    /// The member drops the call where it waits for the n-th time, as when its client goes away.
+    /// Drops the call at its n-th pending poll, as if the client had disconnected.
     Cancelled(u32, Box<Request>),
 }
 
@@ -51,42 +50,42 @@ pub(crate) enum Reply {
     Put(PutResponse),
     Delete(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// With the revision that was read at.
+    /// The response and the revision it was read at.
     Range(RangeResponse, i64),
     Done,
-    /// Seconds; `None` when there is no such lease.
+    /// TTL in seconds, or `None` if the lease does not exist.
     KeptAlive(Option<i64>),
-    /// Whether there is such a lease.
+    /// Whether the lease exists.
     TimeToLive(bool),
     Watching(Responses),
     Summary(Summary),
 }
 
-/// What a member has, without asking others.
+/// Summary of a member's local state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub revision: i64,
     pub leases: usize,
-    /// Proposals that have a waiter.
+    /// Number of proposals with a registered waiter.
     pub proposals: usize,
-    /// HashKV at the revision asked for, if the member has come so far.
+    /// HashKV at the requested revision, if the member has reached it.
     pub hash: Option<(u32, i64)>,
 }
 
-/// Why there is no reply.
+/// Error returned by a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     /// The request did not reach the member.
     Closed,
-    /// The member is gone, and what became of the request is not known.
+    /// The member crashed or timed out. The outcome is unknown.
     Lost,
-    /// The call was dropped, and what became of the request is not known.
+    /// The call was dropped. The outcome is unknown.
     Cancelled,
     Error(node::Error),
 }
 
 impl Trouble {
-    /// Certainly nothing was changed, and nothing will be.
+    /// Returns whether the request definitely did not and will not take effect.
     pub(crate) fn is_definite(&self) -> bool {
         match self {
             Trouble::Closed => true,
@@ -103,13 +102,13 @@ impl Trouble {
 
 type Answer = oneshot::Sender<Result<Reply, Trouble>>;
 
-/// The member's side of its door.
+/// Server side of an [`Endpoint`].
 pub(crate) struct Requests {
     received: mpsc::Receiver<(Request, Answer)>,
     closed: CancellationToken,
 }
 
-/// What a watcher is told, until the member is gone.
+/// Stream of watch responses. Ends when the member stops.
 #[derive(Debug)]
 pub(crate) struct Responses {
     received: mpsc::Receiver<WatchResponse>,
@@ -123,7 +122,7 @@ impl Responses {
     }
 }
 
-/// The way to one member, through all its restarts. Clones are the same.
+/// Client handle to one member, valid across restarts. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Door(Arc<Mutex<Option<Open>>>);
 
@@ -133,8 +132,8 @@ struct Open {
 }
 
 impl Door {
-    /// Open until `closed`. Whoever waits for an answer learns of it in the order of asking, and
-    /// not in that in which the member's tasks happen to end.
+    /// Opens the endpoint until `closed` is cancelled. For determinism, pending calls then fail in
+    /// request order rather than in the order the member's tasks are dropped.
     pub(crate) fn open(&self, closed: CancellationToken) -> Requests {
         let (requests, received) = mpsc::channel(QUEUED);
         *self.0.lock().unwrap() = Some(Open { requests, closed: closed.clone() });
@@ -158,7 +157,7 @@ impl Door {
     }
 }
 
-/// Answers requests inside the member, each in a task of its own. A witness refuses them.
+/// Serves requests on the member's runtime, one task each. A witness rejects all requests.
 pub(crate) async fn serve(node: Node, mut requests: Requests) {
     while let Some((request, answer)) = requests.received.recv().await {
         if node.status.serves() == Serves::Nobody {
@@ -177,7 +176,7 @@ pub(crate) async fn serve(node: Node, mut requests: Requests) {
     }
 }
 
-/// Drops a call when it waits for the n-th time. A future can be dropped at no other point.
+/// Drops `call` at its n-th pending poll. These are the only points where a future can be dropped.
 async fn cancelled_at(
     mut waits: u32,
     call: impl Future<Output = Result<Reply, node::Error>>,
@@ -201,7 +200,7 @@ async fn handle(
     closed: CancellationToken,
 ) -> Result<Reply, node::Error> {
     let (caller, who) = (Caller::default(), &Who::default());
-    // Each costs what it is taken to cost in advance.
+    // Charge each request its estimated cost.
     drop(match &request {
         Request::Put(put) => node.admission.admit(who, put).await?.charge,
         Request::Delete(delete) => node.admission.admit(who, delete).await?.charge,
@@ -242,7 +241,7 @@ async fn handle(
             node.survivors.recover(true).await?;
             Reply::Done
         }
-        Request::Cancelled(..) => unreachable!("a call is cancelled once"),
+        Request::Cancelled(..) => unreachable!("nested cancellation"),
         Request::Watch(create) => Reply::Watching(watch(node, create, closed)),
         Request::Summary(revision) => {
             let view = node.reader.view(Freshness::Any).await?;

@@ -1,5 +1,5 @@
-//! How long nobody's write is acknowledged while the leader changes. Time is simulated: what counts
-//! are round trips and pauses, whatever else the machine has to do.
+//! Write unavailability during leader changes. Time is simulated, so results depend only on round
+//! trips and timers, not on host load.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use super::{
     world::World,
 };
 
-/// From any member to any other.
+/// Round-trip time between any two members.
 const ROUND_TRIP_MS: u64 = 20;
 
-/// Entries in the log before anything happens, written so many at a time.
+/// Number of entries written before the fault, in batches of `BATCH_SIZE`.
 const ENTRIES: usize = 500;
 const AT_A_TIME: usize = 100;
 
-/// Clients write at each member this often.
+/// Interval between writes to each member.
 const PERIOD_MS: u64 = 4;
 
-/// How long they write before something happens, and afterwards.
+/// Duration of the write load before and after the fault.
 const BEFORE_MS: u64 = 100;
 const AFTER_MS: u64 = 400;
 
@@ -52,8 +52,7 @@ impl Scene {
         Scene { world, leader }
     }
 
-    /// The longest time between two acknowledgements to any client, in milliseconds, while this
-    /// happens.
+    /// Injects `fault` and returns the longest gap between acknowledged writes, in milliseconds.
     fn longest_gap(&mut self, fault: Fault) -> u64 {
         let shared = self.world.shared();
         for member in 0..MEMBERS {
@@ -63,7 +62,7 @@ impl Scene {
                     let shared = shared.clone();
                     tokio::spawn(async move {
                         let put = Operation::Put(put("a", "x".to_owned(), 0));
-                        // One that fails is a gap.
+                        // A failed write shows up as a gap.
                         let _ = shared.write(member, put).await;
                     });
                     sleep(Duration::from_millis(PERIOD_MS)).await;
@@ -84,7 +83,7 @@ impl Scene {
     }
 }
 
-/// `fault` is made of the number of the leader.
+/// Asserts an upper bound on the write gap. `fault` receives the leader's index.
 #[track_caller]
 fn check(what: &str, most_round_trips: u64, fault: impl Fn(usize) -> Fault) {
     let gaps = (1..=2).map(|seed| {
@@ -131,7 +130,7 @@ fn a_leader_that_is_cut_off_costs_no_request_and_strong_reads_wait_no_longer_tha
         });
         for (write_ms, read_ms) in waits {
             assert!(read_ms <= write_ms, "seed {seed}: read {read_ms} ms, write {write_ms} ms");
-            // By then the election timeout would only have begun an election.
+            // Failover must complete before the election timeout would even have fired.
             assert!(Duration::from_millis(write_ms) < ELECTION, "seed {seed}: {write_ms} ms");
         }
     }
@@ -147,7 +146,7 @@ fn a_member_that_returns_and_needs_a_snapshot_fails_no_write() {
         world.pass(BEFORE_MS);
         world.machine(lost).die(Death::Kill);
         let shared = world.shared();
-        // Each waits for its time, and not for the one before.
+        // Open loop: each write starts on schedule, without waiting for the previous one.
         let write = move |member, number| {
             let shared = shared.clone();
             async move {
@@ -155,7 +154,7 @@ fn a_member_that_returns_and_needs_a_snapshot_fails_no_write() {
                 shared.write(member, Operation::Put(put("a", "x".to_owned(), 0))).await
             }
         };
-        // For long enough that the others purge their logs.
+        // Write long enough for the other members to purge their logs.
         world.carry_out(join_all((0..400).map(|number| write((lost + 1) % MEMBERS, number))));
         world.start_one(lost);
         let written = world.carry_out(join_all((1..100).map(|number| write(lost, number))));

@@ -1,4 +1,4 @@
-//! What clients saw, in the order in which they saw it.
+//! History of client operations, in the order clients observed them.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use base::proto::{
 };
 use server::{node::Freshness, state_machine::Reply};
 
-/// A point in a run: simulated time, and the place in the order of all that was noted.
+/// A point in a run: a global sequence number and the simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment {
     pub order: u64,
@@ -32,20 +32,20 @@ pub(crate) struct Write {
 
 #[derive(Debug)]
 pub(crate) enum Fate {
-    /// Acknowledged, with the revision after it.
+    /// Acknowledged, with the resulting revision.
     Done(Reply, i64),
-    /// Certainly without effect.
+    /// Definitely did not take effect.
     Refused,
-    /// Nobody can say.
+    /// May or may not have taken effect.
     Unknown,
 }
 
-/// A read that was answered.
+/// A successful read.
 #[derive(Debug)]
 pub(crate) struct Read {
     pub request: RangeRequest,
     pub freshness: Freshness,
-    /// The member and how often it had started.
+    /// Member index and its start count.
     pub member: (usize, u64),
     pub began: Moment,
     pub ended: Moment,
@@ -53,22 +53,22 @@ pub(crate) struct Read {
     pub revision: i64,
 }
 
-/// One watcher through all its streams.
+/// State of one watcher across reconnects.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub name: &'static str,
     pub key: &'static str,
     pub range_end: &'static str,
     pub events: Vec<(Moment, Event)>,
-    /// Revisions it was told that it can't have: from the first, up to before the second.
+    /// Half-open revision ranges skipped because of compaction.
     pub gaps: Vec<(i64, i64)>,
-    /// The next revision that it waits for.
+    /// Next expected revision.
     pub next: i64,
     pub resumed: u64,
 }
 
 impl Watcher {
-    /// Leases whose end it has seen.
+    /// Returns the number of lease expiries observed.
     pub(crate) fn expiries(&self) -> usize {
         let ended = |event: &Event| {
             let key = &event.kv.as_ref().expect("events have a key").key;
@@ -78,15 +78,15 @@ impl Watcher {
     }
 }
 
-/// One lease, from the side of the client that keeps it.
+/// A lease as observed by its owner.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lease {
     pub ttl_ms: u64,
-    /// When each acknowledged grant or renewal was asked for.
+    /// Send time of each acknowledged grant or renewal.
     pub renewed: Vec<u64>,
-    /// When the newest attempt to renew it was over, whatever came of it.
+    /// Completion time of the last renewal attempt, successful or not.
     pub tried: u64,
-    /// When somebody was first told that it is gone.
+    /// Time at which the lease was first reported missing.
     pub gone: Option<u64>,
 }
 
@@ -96,13 +96,13 @@ pub(crate) struct Book {
     pub reads: Vec<Read>,
     pub watchers: Vec<Watcher>,
     pub leases: BTreeMap<i64, Lease>,
-    /// Calls that were dropped halfway.
+    /// Number of calls cancelled in flight.
     pub cancelled: u64,
-    /// Everything as text, to compare two runs and to look at one.
+    /// Textual trace, for debugging and for comparing replays.
     pub trace: Vec<String>,
 }
 
-/// The book of a run. Clones are the same.
+/// Shared handle to the history of a run. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct History {
     book: Arc<Mutex<Book>>,

@@ -1,4 +1,4 @@
-//! A member that is cut off from the others serves what its level allows, and refuses the rest.
+//! A partitioned member serves only the reads that their consistency level allows.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use super::{
     world::World,
 };
 
-/// What a read of a member came to.
+/// Revision returned by a read, or its error.
 type Outcome = Result<i64, Error>;
 
-/// A world with a follower that can be cut off.
+/// A cluster with one follower to partition.
 struct Scene {
     world: World,
     leader: usize,
@@ -32,7 +32,7 @@ impl Scene {
     fn new(seed: u64) -> Scene {
         let mut world = World::new(seed, VOTERS, Broken::Not, History::default());
         world.start();
-        // A lost message may break a connection for seconds, and is not what this is about.
+        // Disable message loss, which can stall a connection for seconds and is not under test.
         world.leave_in_peace();
         let leader = world.until_led();
         let follower = (leader + 1) % MEMBERS;
@@ -41,14 +41,14 @@ impl Scene {
         Scene { world, leader, follower, others }
     }
 
-    /// Writes at the leader; the new revision.
+    /// Writes to the leader and returns the new revision.
     fn write(&mut self, value: &str) -> i64 {
         let (shared, leader) = (self.world.shared(), self.leader);
         let operation = Operation::Put(put("a", value.to_owned(), 0));
         self.world.carry_out(async move { shared.write(leader, operation).await }).unwrap()
     }
 
-    /// Reads at the follower; what came of it, and how many milliseconds it took.
+    /// Reads from the follower. Returns the result and the latency in milliseconds.
     fn read(&mut self, freshness: Freshness) -> (Outcome, u64) {
         let (shared, follower) = (self.world.shared(), self.follower);
         let began = shared.history.ms();
@@ -89,12 +89,12 @@ fn a_member_that_is_cut_off_serves_what_its_level_allows() {
     for seed in 1..=10 {
         let mut scene = Scene::new(seed);
         let first = scene.write("one");
-        // Nothing is known of its age, so the first bounded read waits for a round.
+        // Staleness is unknown at first, so the first bounded read waits for a read index.
         let (outcome, took) = scene.read(within(Some(1000), None));
         assert_eq!(outcome, Ok(first));
         assert!(took <= 200, "{took} ms");
         scene.world.pass(3000);
-        // From then on the beacon has it ready.
+        // From then on, the staleness tracker refreshes it in the background.
         scene.check_at_once(within(Some(1000), None), first);
 
         scene.world.block(&scene.others.clone(), true);
@@ -117,7 +117,7 @@ fn a_member_that_is_cut_off_serves_what_its_level_allows() {
             other => panic!("{other:?}"),
         }
         assert!(matches!(scene.check_refused(within(None, Some(100))), Error::TooStale(_)));
-        // A wider bound still holds.
+        // A looser bound is still satisfied.
         scene.check_at_once(within(Some(30_000), None), first);
 
         scene.world.block(&scene.others.clone(), false);

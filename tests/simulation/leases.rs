@@ -1,4 +1,4 @@
-//! How long leases live when their leader is lost, and when leaders follow each other quickly.
+//! Lease lifetimes across leader failure and rapid leader changes.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use super::{
     world::World,
 };
 
-/// Granted to every lease here, in seconds.
+/// TTL of every lease in these tests, in seconds.
 const TTL: i64 = 4;
 const TTL_MS: u64 = 4000;
 
@@ -33,12 +33,12 @@ fn quiet(seed: u64) -> (World, usize) {
     world.set_distance(20);
     world.start();
     let leader = world.until_led();
-    // So that all have found each other.
+    // Let all peers connect.
     world.pass(500);
     (world, leader)
 }
 
-/// Grants a lease and attaches a key of the same name, at the member.
+/// Grants a lease through `member` and attaches a key named after its ID.
 async fn grant(shared: &Shared, member: usize, id: i64) {
     let request = Request::Grant(LeaseGrantRequest { id, ttl: TTL });
     shared.call(member, request).await.unwrap();
@@ -51,7 +51,7 @@ async fn is_renewed(shared: &Shared, member: usize, id: i64) -> bool {
     matches!(renewed, Ok(Reply::KeptAlive(Some(TTL))))
 }
 
-/// The leases whose keys the member still has.
+/// Returns the leases whose keys still exist on `member`.
 fn present(world: &mut World, member: usize) -> Vec<i64> {
     let shared = world.shared();
     let all = RangeRequest { key: "0".into(), range_end: "a".into(), ..RangeRequest::default() };
@@ -62,8 +62,8 @@ fn present(world: &mut World, member: usize) -> Vec<i64> {
     }
 }
 
-/// Leases are renewed one after the other while the leader writes about those that are late; then
-/// it dies.
+/// Renewals are staggered so that they race with the leader's checkpoints of overdue leases. The
+/// leader is then killed.
 #[test]
 fn a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader() {
     const LEASES: i64 = 100;
@@ -96,12 +96,12 @@ fn a_lease_that_was_renewed_lives_as_long_as_promised_under_the_next_leader() {
     }
     let early = promised.iter().map(|(id, until)| (until.saturating_sub(gone[id]), id));
     let (ms, id) = early.max().unwrap();
-    assert_eq!(ms, 0, "lease {id} ended {ms} ms early");
+    assert_eq!(ms, 0, "lease {id} expired {ms} ms early");
 }
 
-/// Run alone: it breaks all runs of the process.
+/// Failpoints are process-wide, so run this test alone.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 #[should_panic = "ms early"]
 fn a_renewal_that_the_others_are_not_told_of_is_found() {
     fail::cfg("renewed-untold", "return").unwrap();
@@ -116,14 +116,14 @@ fn a_lease_that_nobody_renews_ends_however_often_its_leader_dies() {
         let granted = world.shared().history.ms();
         world.carry_out(async move { grant(&shared, leader, 1).await });
         loop {
-            // Less than half of the lease's time.
+            // Less than half the TTL.
             world.pass(1700);
             let leader = world.until_led();
             if present(&mut world, leader).is_empty() {
                 break;
             }
             let lived = world.shared().history.ms() - granted;
-            assert!(lived < TTL_MS * 4, "seed {seed}: a lease of {TTL_MS} ms lives after {lived}");
+            assert!(lived < TTL_MS * 4, "seed {seed}: TTL is {TTL_MS} ms, still alive at {lived}");
             world.machine(leader).die(Death::Kill);
             world.pass(200);
             world.start_one(leader);
@@ -131,7 +131,7 @@ fn a_lease_that_nobody_renews_ends_however_often_its_leader_dies() {
     }
 }
 
-/// Nobody can renew a lease while no member has a quorum, so none ends by that.
+/// Leases cannot be renewed without a quorum, so the outage must not expire them.
 #[test]
 fn a_lease_outlives_a_time_in_which_nobody_could_renew_it() {
     for seed in 1..=6 {

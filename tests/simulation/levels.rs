@@ -1,23 +1,23 @@
-//! What reads must see at each level, by when others were told what.
+//! Checker for bounded-staleness and session reads.
 
 use server::node::{Bound, Freshness};
 
 use super::history::{Book, Fate, Moment, Read};
 
-/// Clocks stand still within a step, so times are right to a few of them.
+/// Tolerance for timestamps. Clocks advance only between steps, so they are off by a few steps.
 const CLOCK_SLACK_MS: u64 = 5;
 
 /// # Errors
-/// A bounded read saw less than its bound allows, or a session less than it had seen.
+/// Fails if a read exceeds its staleness bound or is older than its session's revision.
 pub(crate) fn check(book: &Book) -> Result<(), String> {
     let known = Known::of(book);
     for read in &book.reads {
         match read.freshness {
             Freshness::Within(bound) => check_bounded(&known, read, bound)?,
             Freshness::AtLeast(revision) if read.revision < revision.get() => {
-                return Err(format!("not of its session: {read:?}"));
+                return Err(format!("session violation: {read:?}"));
             }
-            // Strong reads are checked with everything else that has an order.
+            // Linearizable reads are covered by the real-time order check.
             Freshness::AtLeast(_) | Freshness::Linearizable | Freshness::Any => {}
         }
     }
@@ -29,19 +29,19 @@ fn check_bounded(known: &Known, read: &Read, bound: Bound) -> Result<(), String>
         let before = u64::try_from(time.as_millis()).unwrap() + CLOCK_SLACK_MS;
         let acknowledged = known.at_ms(read.began.ms.saturating_sub(before));
         if read.revision < acknowledged {
-            return Err(format!("too old: {acknowledged} was known {time:?} before {read:?}"));
+            return Err(format!("too old: {acknowledged} was seen {time:?} before {read:?}"));
         }
     } else if let Some(missing) = bound.revisions {
         let acknowledged = known.before(read.began);
         let missed = u64::try_from(acknowledged - read.revision).unwrap_or(0);
         if missed > missing {
-            return Err(format!("too far behind: {acknowledged} was known before {read:?}"));
+            return Err(format!("too far behind: {acknowledged} was seen before {read:?}"));
         }
     }
     Ok(())
 }
 
-/// The newest revision that anybody had been told of, by when.
+/// Highest revision observed by any client, over time.
 struct Known(Vec<(Moment, i64)>);
 
 impl Known {

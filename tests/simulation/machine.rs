@@ -1,5 +1,4 @@
-//! A machine of the simulation: a disk that outlives its member, and a member that can be killed,
-//! made to stand still, and started again.
+//! A simulated machine: a persistent disk, and a member that can be killed, paused and restarted.
 
 mod disk_loss;
 
@@ -37,7 +36,7 @@ use super::{
 
 pub(crate) const MEMBERS: usize = 3;
 
-/// What the members are.
+/// Role of each member.
 pub(crate) type Roles = [Role; MEMBERS];
 
 pub(crate) const VOTERS: Roles = [Role::Voter; MEMBERS];
@@ -46,34 +45,32 @@ pub(crate) const WITH_A_WITNESS: Roles = [Role::Voter, Role::Voter, Role::Witnes
 const HEARTBEAT: Duration = Duration::from_millis(25);
 pub(crate) const ELECTION: Duration = Duration::from_millis(250);
 
-/// How long a request may take inside a member.
+/// Server-side request timeout.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A step of simulated time.
 pub(crate) const STEP: Duration = Duration::from_millis(1);
 
-/// How a member's process ends.
+/// Kind of process crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Death {
-    /// What was written is in the kernel's hands and survives.
+    /// Written data is in the page cache and survives.
     Kill,
-    /// What was not synced is lost, or half of it is.
+    /// Unsynced data is lost, fully or in part.
     PowerLoss,
 }
 
-/// A way in which a build is broken on purpose, to see that it is found.
+/// A bug injected to verify that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Broken {
-    /// Nothing is.
     Not,
-    /// A member that starts again has forgotten whom it voted for.
+    /// A member loses its vote on restart.
     VoteForgotten,
-    /// Something is by a failpoint that only a Raft meets which starts anew in its process: no
-    /// process dies.
+    /// The bug is a failpoint hit only by an in-process Raft restart, so no process is killed.
     WhereRaftRestarts,
-    /// Syncing the log does nothing.
+    /// Log fsync is a no-op.
     NoSync,
-    /// A member hears what it would like to hear instead of what others say.
+    /// Peer responses are forged.
     Flattered(Lie),
 }
 
@@ -81,42 +78,42 @@ pub(crate) struct Machine {
     pub index: usize,
     pub door: Door,
     pub files: FaultyFiles,
-    /// Filled with a new card's end when a member starts.
+    /// Receives the host side of the new NIC each time the member starts.
     pub slot: Rc<RefCell<Option<Orders>>>,
-    /// Power may go at any operation of the disk.
+    /// A power failure is armed and may hit any disk operation.
     pub is_failing: bool,
-    /// Standing still until this step.
+    /// Step until which the member is paused.
     pub still_until: Option<u64>,
     pub settings: Settings,
-    /// The heartbeat interval that its flags have when it starts next.
+    /// Heartbeat interval for the next start.
     pub heartbeat: Duration,
-    /// The newest format that the program knows which starts next.
+    /// Newest format supported by the binary used for the next start.
     pub program: Format,
-    /// As its data directory has it.
+    /// Format recorded in the data directory.
     noted: Arc<Mutex<Format>>,
-    /// What the member's cluster is, if it was told to go on without the others.
+    /// The new cluster's parameters, if the member was told to force recovery.
     pub recovery: Option<Recovery>,
     pub joining: disk_loss::Joining,
-    /// It has been made that.
+    /// Whether `recovery` has been applied.
     is_recovered: bool,
     random: StdRng,
     role: Role,
     broken: Broken,
     root: TempDir,
-    /// Number of the present image of the state.
+    /// Sequence number of the current state directory image.
     image: u64,
-    /// Of the state when the member last started.
+    /// State generation at the last start.
     first_generation: u64,
     process: Option<Process>,
 }
 
-/// Dropped in this order: first what is inside, then the runtime.
+/// A running member. Field order matters: the runtime must be dropped after the state it hosts.
 struct Process {
     shared: Arc<Mutex<Shared>>,
-    /// Told before the tasks are dropped, whose order says nothing.
+    /// Cancelled before the tasks are dropped, because their drop order is not deterministic.
     gone: CancellationToken,
     runtime: Runtime,
-    /// Steps that this process has seen, and the step at which it began.
+    /// Last step executed, initially the step at which the process started.
     clock: u64,
 }
 
@@ -135,7 +132,7 @@ pub(crate) fn id(index: usize) -> MemberId {
     MemberId(index as u64 + 1)
 }
 
-/// In memory, where the system has such a place.
+/// Creates a temporary directory, on tmpfs if available.
 fn folder() -> TempDir {
     let memory = Path::new("/dev/shm");
     let builder = || tempfile::Builder::new().prefix("orrery-sim-").rand_bytes(8).to_owned();
@@ -152,7 +149,7 @@ impl Machine {
             slot: Rc::default(),
             is_failing: false,
             still_until: None,
-            // Members that were away for a second need a snapshot.
+            // Small enough that a member needs a snapshot after 1 s of downtime.
             settings: Settings {
                 snapshot_count: 25,
                 snapshot_catchup_entries: 15,
@@ -182,7 +179,7 @@ impl Machine {
         self.root.path().join(self.image.to_string())
     }
 
-    /// Counts the processes that this machine has had.
+    /// Returns the number of crashes so far, which identifies the current process.
     pub(crate) fn life(&self) -> u64 {
         self.image
     }
@@ -208,7 +205,7 @@ impl Machine {
         let shared = Arc::new(Mutex::new(Shared::default()));
         let options = self.joining.clone().before_start(self.options(card));
         runtime.spawn(live(options, self.door.open(gone.clone()), shared.clone()));
-        // Deadlines fall on whole milliseconds from here on.
+        // Align later deadlines to whole milliseconds.
         runtime.block_on(async { tokio::time::sleep(STEP).await });
         self.process = Some(Process { shared, gone, runtime, clock: now });
     }
@@ -283,7 +280,7 @@ impl Machine {
         *self.noted.lock().unwrap()
     }
 
-    /// Lets the member do what it has to do within one step, and catches up if it stood still.
+    /// Runs the member for one step, first advancing its clock if it was paused.
     pub(crate) fn step(&mut self, now: u64) {
         if self.still_until.is_some_and(|until| now < until) {
             return;
@@ -293,7 +290,7 @@ impl Machine {
         let _span = tracing::info_span!("member", id = self.index + 1, now).entered();
         let missed = (now - process.clock).saturating_sub(1);
         if missed > 0 {
-            // The clock has run on; all that is due happens at once.
+            // Time passed during the pause, so all due timers fire at once.
             let missed = STEP * u32::try_from(missed).unwrap();
             process.runtime.block_on(async { tokio::time::advance(missed).await });
         }
@@ -301,7 +298,7 @@ impl Machine {
         process.clock = now;
     }
 
-    /// Who leads in which term, as this member believes.
+    /// Returns this member's view of the term and leader.
     pub(crate) fn leadership(&self) -> Option<(u64, MemberId)> {
         let shared = self.process.as_ref()?.shared.lock().unwrap();
         let status = &shared.running.as_ref()?.node.status;
@@ -309,24 +306,24 @@ impl Machine {
         Some((status.term(), leader))
     }
 
-    /// Index of the last entry that the member has applied.
+    /// Returns the applied index.
     pub(crate) fn applied(&self) -> Option<u64> {
         let shared = self.process.as_ref()?.shared.lock().unwrap();
         Some(shared.running.as_ref()?.node.status.now().applied_index)
     }
 
-    /// The timing of elections that the member goes by.
+    /// Returns the active election timing.
     pub(crate) fn timing(&self) -> Option<Timing> {
         let shared = self.process.as_ref()?.shared.lock().unwrap();
         Some(shared.running.as_ref()?.node.status.timing())
     }
 
-    /// Has the member's Raft start anew inside of its process; whether there is one.
+    /// Restarts Raft in-process. Returns `false` if the member is not running.
     pub(crate) fn restart_raft(&self, heartbeat: Duration) -> bool {
         self.order_raft(heartbeat, Duration::MAX)
     }
 
-    /// The same by somebody who stops waiting for it after so long.
+    /// Like `restart_raft`, but drops the call after `timeout`.
     pub(crate) fn order_raft(&self, heartbeat: Duration, patience: Duration) -> bool {
         let Some(process) = &self.process else { return false };
         let running = process.shared.lock().unwrap().running.clone();
@@ -338,21 +335,21 @@ impl Machine {
         true
     }
 
-    /// Why the member has ended by itself.
+    /// Returns the reason if the member has exited on its own.
     pub(crate) fn ended(&self) -> Option<String> {
         self.process.as_ref()?.shared.lock().unwrap().ended.clone()
     }
 
-    /// Ends the member's process; its disk keeps what the kind of death leaves.
+    /// Crashes the member. The kind of crash determines what survives on disk.
     pub(crate) fn die(&mut self, death: Death) {
         let Some(process) = self.process.take() else { return };
         self.still_until = None;
-        // Closing RocksDB would write what a crash loses, so the image is taken before.
+        // Copy the state first: closing RocksDB would flush data that a crash loses.
         let from = self.state_dir();
         self.image += 1;
         take_image(&from, &self.state_dir());
         {
-            // As the command line notes it in the data directory.
+            // Mirrors what the CLI persists in the data directory.
             let shared = process.shared.lock().unwrap();
             self.is_recovered |= self.recovery.is_some() && shared.running.is_some();
             self.recovery = self.recovery.or(shared.recovery);
@@ -362,13 +359,13 @@ impl Machine {
         fs::remove_dir_all(from).unwrap();
         self.fail_no_more();
         self.is_failing = false;
-        // Power may have gone in the very moment in which the member was to be killed.
+        // Power may have failed in the same step as the kill.
         if death == Death::PowerLoss || !self.files.has_power() {
             self.files.lose_power();
         }
     }
 
-    /// Power goes at the n-th operation of the disk from now on.
+    /// Arms a power failure at the n-th disk operation from now.
     pub(crate) fn fail_at(&mut self, operation: u64) {
         self.is_failing = true;
         self.files.fail_after(operation, Fault::Power);
@@ -378,7 +375,7 @@ impl Machine {
         self.files.fail_no_more();
     }
 
-    /// How many snapshots have been put in the place of the state since the member last started.
+    /// Returns the number of snapshots installed since the last start.
     pub(crate) fn snapshots(&self) -> u64 {
         self.generation() - self.first_generation
     }
@@ -400,13 +397,13 @@ pub(crate) fn log_options() -> log::Options {
     log::Options {
         dir: "/log".into(),
         group: 0,
-        // Small, so that segments follow each other and old entries are read from files.
+        // Small, to exercise segment rotation and reads from disk.
         segment_bytes: 16 << 10,
         cache_bytes: 4 << 10,
     }
 }
 
-/// As if somebody asked the leader again and again for what needs the newest commands.
+/// Periodically requires the newest format on the leader, as a client using a new feature would.
 async fn want_format(node: server::node::Node, newest: Format) {
     loop {
         tokio::time::sleep(Duration::from_secs(4)).await;
@@ -424,7 +421,7 @@ async fn live(
     let options = Box::pin(options).await;
     let newest = options.formats.newest();
     let ended = match Running::start(options).await {
-        Err(error) => format!("did not start: {error}"),
+        Err(error) => format!("failed to start: {error}"),
         Ok(running) => {
             let running = Arc::new(running);
             shared.lock().unwrap().running = Some(running.clone());

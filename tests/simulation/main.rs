@@ -1,4 +1,5 @@
-//! Several members in one process, on a simulated network in simulated time; a seed replays it.
+//! Deterministic simulation: a cluster in one process with simulated network and time, reproducible
+//! from a seed.
 
 mod check;
 mod clients;

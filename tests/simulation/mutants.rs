@@ -1,4 +1,4 @@
-//! Builds that are broken on purpose: the simulation must find each of them.
+//! Injected bugs that the simulation must detect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidir
 
 use super::{machine::log_options, network::Card};
 
-/// The same log on another disk, as a build would leave it that never writes a vote.
+/// Copies the log to a new disk without the vote, as if votes were never persisted.
 pub(crate) fn without_vote(files: &FaultyFiles, seed: u64) -> FaultyFiles {
     let (old, old_writer) = Log::open(Arc::new(files.clone()), log_options()).unwrap();
     let state = old.state();
@@ -47,26 +47,25 @@ pub(crate) fn without_vote(files: &FaultyFiles, seed: u64) -> FaultyFiles {
     disk
 }
 
-/// A network that tells members what they would like to hear.
+/// A network that forges peer responses.
 pub(crate) struct Flattery(pub Card, pub Lie);
 
-/// What the network says.
+/// The response to forge. Each variant emulates a bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lie {
-    /// Entries are stored before anybody has them, as in a build that takes the leader's own word
-    /// for that of a quorum.
+    /// Acknowledges entries before the follower has them. Emulates committing without a quorum.
     Stored,
-    /// Whoever wants to succeed a leader is to, and is elected, as in a build that asks nobody.
+    /// Grants every fast-election request and vote. Emulates taking leadership without an election.
     Elected,
-    /// Whoever was the leader is it still, as in a build that reads without asking a quorum.
+    /// Confirms any former leader. Emulates serving reads without a quorum check.
     Confirmed,
-    /// Whoever is asked for its vote has all that the candidate has, as in a build that sends a
-    /// follower what follows its own log.
+    /// Reports that each voter's log ends where the candidate's does. Emulates a leader that
+    /// replicates from the end of its own log.
     Complete,
-    /// A question for the read index is answered with the answer to the one before, as in a build
-    /// that counts the age of its state from when it was told of it.
+    /// Returns the previous read index. Emulates measuring staleness from when the response
+    /// arrived.
     Echoed,
-    /// Every voter has the whole log, as in a build whose witnesses forget what they please.
+    /// Reports that every voter has the whole log. Emulates a witness that purges too early.
     Shared,
 }
 
@@ -96,14 +95,13 @@ impl Network for Flattery {
     }
 }
 
-/// Of the words that begin a connection: how long they are without the last part, and where the
-/// length of that part stands.
+/// Handshake message layout: size of the fixed header, and offset of the body length.
 const HELLO: (usize, usize) = (12, 10);
 const ANSWER: (usize, usize) = (21, 19);
 const LANE_AT: usize = 44;
 const CHECKSUM_BYTES: usize = 4;
 
-/// Comes between a member and another on one lane.
+/// Intercepts the frames between two members on one lane.
 trait Liar {
     fn request(&mut self, frame: Frame, to_near: &mut BytesMut, to_far: &mut BytesMut);
     fn reply(&mut self, frame: Frame, to_near: &mut BytesMut);
@@ -158,7 +156,7 @@ async fn first_words(
 
 #[derive(Default)]
 struct Flatterer {
-    /// The stream on which the other side has accepted something, so that what follows will do.
+    /// Stream on which the follower has accepted an append, so later appends will match too.
     accepted: Option<u64>,
     honest: BTreeSet<u64>,
     flattered: BTreeSet<u64>,
@@ -196,7 +194,7 @@ impl Liar for Flatterer {
     }
 }
 
-/// Answers some requests in place of who was asked.
+/// Responds to selected requests in place of the peer.
 struct Answers(fn(&Request) -> Option<Reply>);
 
 impl Liar for Answers {
@@ -218,8 +216,7 @@ impl Liar for Answers {
     }
 }
 
-/// Tells whoever wants to succeed a leader that it is to, and has the vote, whatever its log is
-/// like.
+/// Confirms leader loss and grants the vote to any successor, regardless of its log.
 fn elect(request: &Request) -> Option<Reply> {
     match *request {
         Request::Vote(VoteRequest { vote, last, leadership_transfer: true, .. }) => {
@@ -230,12 +227,12 @@ fn elect(request: &Request) -> Option<Reply> {
     }
 }
 
-/// Tells whoever asks that it still leads.
+/// Confirms leadership to any requester.
 fn confirm(request: &Request) -> Option<Reply> {
     matches!(request, Request::Confirm(_)).then_some(Reply::Confirm(ConfirmReply { held: true }))
 }
 
-/// Has each vote say that its log ends where the candidate's does.
+/// Rewrites vote responses to report the candidate's last log ID.
 #[derive(Default)]
 struct Completed(BTreeMap<u64, Option<LogId>>);
 
@@ -260,7 +257,7 @@ impl Liar for Completed {
     }
 }
 
-/// Tells a witness that nobody lacks anything.
+/// Reports to a witness that all voters have the whole log.
 fn share(request: &Request) -> Option<Reply> {
     let Request::Call(call) = request else { return None };
     let asked = peer::Request::decode(call.clone()).ok()?.request?;
@@ -269,11 +266,11 @@ fn share(request: &Request) -> Option<Reply> {
     matches!(asked, peer::request::Request::LogShared(_)).then(|| Reply::Call(reply.into()))
 }
 
-/// Answers each question for the read index with what the last one was answered with.
+/// Responds to each read index request with the previous response.
 #[derive(Default)]
 struct Echo {
     last: Option<Bytes>,
-    /// Questions whose answers are only kept, and those that are handed on as well.
+    /// Requests whose real responses are only cached. Responses to `first` are also forwarded.
     echoed: BTreeSet<u64>,
     first: BTreeSet<u64>,
 }

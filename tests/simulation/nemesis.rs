@@ -1,28 +1,28 @@
-//! What goes wrong, from the seed: which kinds of faults a run has, when they strike and whom.
+//! The nemesis: derives the kinds, timing and targets of a run's faults from the seed.
 
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 
 use super::machine::{Broken, Death, MEMBERS};
 
-/// One thing that happens to the cluster.
+/// A fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Members die, and start again after so many milliseconds.
+    /// Crashes members and restarts them after `down_ms`.
     Die { members: Vec<usize>, death: Death, down_ms: u64 },
-    /// Power goes at the n-th operation of a disk from now on.
+    /// Cuts power at the n-th disk operation from now.
     PowerAt { member: usize, operation: u64 },
-    /// Nothing gets through from one to the other.
+    /// Drops all traffic on the given `(from, to)` links.
     Cut { ways: Vec<(usize, usize)>, for_ms: u64 },
-    /// A member stands still.
+    /// Pauses a member.
     Pause { member: usize, for_ms: u64 },
-    /// Messages between two members take up to so long.
+    /// Raises the maximum latency between two members.
     Slow { pair: (usize, usize), latency_ms: u64, for_ms: u64 },
-    /// Whoever leads hands over to this member. It may be deaf for so long from then on: until it
-    /// finds out, it takes itself for the leader although another one has been elected.
+    /// Transfers leadership to `to`. With `deaf_ms`, the old leader's inbound traffic is dropped
+    /// for that long, so it still acts as leader after its successor is elected.
     Transfer { to: usize, deaf_ms: Option<u64> },
-    /// All but so many of the newest revisions are compacted.
+    /// Compacts all but the last `keep` revisions.
     Compact { keep: i64 },
-    /// Raft starts anew with another timing inside of members that go on.
+    /// Restarts Raft in-process with a different timing.
     Retime { members: Vec<usize>, heartbeat_ms: u64 },
 }
 
@@ -55,7 +55,8 @@ const KINDS: [Kind; 11] = [
     Kind::Retime,
 ];
 
-/// The faults of one run. Some kinds are left out, so that others are seen undisturbed.
+/// Fault generator for one run. Enables a random subset of kinds so that they do not mask each
+/// other.
 #[derive(Debug)]
 pub(crate) struct Nemesis {
     kinds: Vec<Kind>,
@@ -74,7 +75,7 @@ impl Nemesis {
         Nemesis { kinds, pause_max_ms: *[300, 700, 1500].choose(random).unwrap() }
     }
 
-    /// Milliseconds until the next fault.
+    /// Returns the delay until the next fault, in milliseconds.
     pub(crate) fn pause(&self, random: &mut StdRng) -> u64 {
         random.random_range(20..self.pause_max_ms)
     }
@@ -117,7 +118,7 @@ impl Nemesis {
     }
 }
 
-/// One member most of the time, sometimes two or all.
+/// Crashes one member usually, sometimes two or all.
 fn die(random: &mut StdRng, member: usize, death: Death) -> Fault {
     let count = *[1, 1, 1, 1, 2, MEMBERS, MEMBERS].choose(random).unwrap();
     let members = (0..count).map(|next| (member + next) % MEMBERS).collect();

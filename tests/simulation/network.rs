@@ -1,4 +1,4 @@
-//! The simulated network, as members see it.
+//! `Network` implementations on top of turmoil.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Connections between turmoil's hosts, which are named by host name.
+/// Connects turmoil hosts directly, by host name.
 pub(crate) struct Simulated;
 
 impl Network for Simulated {
@@ -52,20 +52,20 @@ impl Listener for SimulatedPort {
     }
 }
 
-/// Bytes that a connection holds between a member and its card, as a kernel does.
+/// Size of the buffer between a member and its NIC, modelling a kernel socket buffer.
 const SOCKET_BYTES: usize = 64 << 10;
 
-/// Dials, accepted connections and orders that wait. A member has three lanes to two others.
+/// Capacity of the command and accept queues. A member has 3 lanes to each of 2 peers.
 const QUEUED: usize = 64;
 
-/// A member's end of its network card. Members run in runtimes of their own, so that one can stand
-/// still while its card, a host of the simulated network, goes on as a kernel would.
+/// Member side of a simulated NIC. Each member has its own runtime, so it can be paused while its
+/// NIC, a turmoil host, keeps running like a kernel.
 pub(crate) struct Card(mpsc::Sender<Order>);
 
-/// The host's end.
+/// Host side of a simulated NIC.
 pub(crate) struct Orders {
     received: mpsc::Receiver<Order>,
-    /// The member is gone.
+    /// Cancelled when the member stops.
     gone: CancellationToken,
 }
 
@@ -75,7 +75,7 @@ pub(crate) enum Order {
 }
 
 impl Card {
-    /// A card for a member that lives until it is `gone`.
+    /// Creates a NIC that operates until `shutdown` is cancelled.
     pub(crate) fn new(gone: CancellationToken) -> (Card, Orders) {
         let (sender, received) = mpsc::channel(QUEUED);
         (Card(sender), Orders { received, gone })
@@ -127,10 +127,10 @@ impl Listener for CardPort {
     }
 }
 
-/// The card: carries out a member's orders until the member is gone, and then closes everything.
+/// Executes a member's NIC commands until the member stops, then closes all sockets.
 ///
-/// Each task waits for the end by itself: so they end in the order in which they began, and not in
-/// that in which the member's ends of the connections happen to be dropped.
+/// Each task awaits shutdown itself, so tasks exit deterministically in spawn order rather than in
+/// the order the member drops its connections.
 pub(crate) async fn serve(Orders { mut received, gone }: Orders) {
     let mut work = JoinSet::new();
     while let Some(Some(order)) = gone.run_until_cancelled(received.recv()).await {
@@ -145,7 +145,7 @@ pub(crate) async fn serve(Orders { mut received, gone }: Orders) {
         });
         while work.try_join_next().is_some() {}
     }
-    // The next process finds the port free.
+    // Free the port for the next process.
     work.shutdown().await;
 }
 
@@ -189,6 +189,6 @@ async fn accept(
 }
 
 async fn carry(mut near: DuplexStream, mut far: TcpStream) {
-    // However it ends, both sides find their connection closed.
+    // Both sides see a closed connection, whatever the result.
     let _ = copy_bidirectional(&mut near, &mut far).await;
 }

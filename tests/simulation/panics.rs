@@ -1,4 +1,4 @@
-//! Panics in the tasks of a simulation, which their runtimes catch: each is a finding.
+//! Captures task panics, which runtimes would otherwise swallow, so that they fail the run.
 
 use std::{
     cell::RefCell,
@@ -10,7 +10,7 @@ thread_local! {
     static NEWEST: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// From now on, panics are noted. A run has one thread, and its panics are that thread's.
+/// Starts recording panics. Each run is single-threaded, so they are tracked per thread.
 pub(crate) fn watch() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -23,7 +23,7 @@ pub(crate) fn watch() {
     take();
 }
 
-/// The newest panic of this thread since the last call.
+/// Returns this thread's latest panic since the previous call.
 pub(crate) fn take() -> Option<String> {
     NEWEST.with(RefCell::take)
 }

@@ -1,4 +1,4 @@
-//! Connections between members that are cut and come back.
+//! Peer transport behaviour across a network partition.
 
 use std::{
     sync::{Arc, Mutex},
@@ -36,7 +36,7 @@ impl Gate for Open {
     }
 
     fn refused(&self, by: MemberId, refusal: &Refusal) {
-        panic!("refused by {by}: {refusal}");
+        panic!("rejected by {by}: {refusal}");
     }
 }
 
@@ -95,7 +95,7 @@ fn peers(id: u64) -> Peers {
     })
 }
 
-/// What the first member sees while the second is cut off for ten seconds and comes back.
+/// Runs member 1 while member 2 is partitioned for 10 s and then reconnected.
 async fn watch_a_partition(note: impl Fn(&str)) {
     let two = MemberId(2);
     let peers = peers(1);
@@ -123,7 +123,7 @@ async fn watch_a_partition(note: impl Fn(&str)) {
     sleep(Duration::from_secs(10)).await;
     let asked = Instant::now();
     assert!(matches!(call().await, Err(PeerError::Unreachable { .. })));
-    assert!(asked.elapsed() < Duration::from_millis(100), "known to be down: fails at once");
+    assert!(asked.elapsed() < Duration::from_millis(100), "should fail fast while down");
 
     turmoil::repair("one", "two");
     let back = async {
@@ -131,7 +131,7 @@ async fn watch_a_partition(note: impl Fn(&str)) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(4), back).await.expect("one pause and one dial at most");
+    timeout(Duration::from_secs(4), back).await.expect("at most one backoff and one dial");
     note("back");
     peers.append_stream(two).await.unwrap();
     note("stream back");
@@ -167,6 +167,6 @@ fn a_partition_is_noticed_and_its_end_too() {
     for seed in 0..20 {
         let notes = run(seed);
         assert_eq!(notes.len(), 5, "seed {seed}: {notes:?}");
-        assert_eq!(run(seed), notes, "seed {seed} replays");
+        assert_eq!(run(seed), notes, "seed {seed} is not deterministic");
     }
 }

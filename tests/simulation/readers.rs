@@ -1,4 +1,4 @@
-//! Clients that read at the levels between strong and whatever there is.
+//! Clients that issue bounded-staleness and session reads.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -9,17 +9,17 @@ use tokio::time::sleep;
 
 use super::{clients::Shared, machine::MEMBERS};
 
-/// From less than a round trip to more than the longest fault.
+/// Staleness bounds, from below one round trip to above the longest fault.
 const BOUNDS_MS: [u64; 6] = [0, 5, 30, 100, 400, 3000];
 
 const MISSING: [u64; 3] = [0, 2, 10];
 
-/// Reads at any member, and in a session of its own wherever it is.
+/// Reads from random members, carrying one session across them.
 pub(crate) async fn read(shared: Shared, client: usize, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut member = client % MEMBERS;
     let pause_max = random.random_range(5..60u64);
-    // A client mostly asks for the same, and then the beacon runs at its pace.
+    // Mostly use one bound, so that the staleness tracker settles on its refresh rate.
     let usual_ms = *BOUNDS_MS.choose(&mut random).unwrap();
     let mut seen = 1;
     while !shared.finishing.load(Ordering::Relaxed) {

@@ -1,5 +1,5 @@
-//! Two of three members are lost, and the third goes on alone, however often its power fails
-//! meanwhile; then the two come back.
+//! Forced recovery: two of three members are lost, the survivor recovers alone despite power
+//! failures, and the other two then return.
 
 use base::proto::{
     command::command::Operation,
@@ -16,14 +16,14 @@ use super::{
     world::World,
 };
 
-/// Whether the survivor does all that it is told to.
+/// Whether the survivor bumps its revision during recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Jump {
     Made,
     Forgotten,
 }
 
-/// In milliseconds; nobody waits longer for what has to happen.
+/// Upper bound on every wait.
 const PATIENCE: u64 = 30_000;
 
 struct Scene {
@@ -41,7 +41,7 @@ impl Scene {
         Scene { world, survivor: next(1), lost: [leader, next(2)] }
     }
 
-    /// Writes at a member until that is acknowledged; the new revision.
+    /// Retries a write until it is acknowledged. Returns the new revision.
     fn write(&mut self, member: usize, key: &str, value: &str) -> i64 {
         let put: PutRequest = put(key, value.to_owned(), 0);
         for _ in 0..10 {
@@ -51,7 +51,7 @@ impl Scene {
                 return revision;
             }
         }
-        panic!("m{} takes no writes", member + 1);
+        panic!("m{} does not accept writes", member + 1);
     }
 
     fn read(&mut self, key: &str) -> String {
@@ -64,7 +64,7 @@ impl Scene {
         }
     }
 
-    /// Lets time go by until some member has ended by itself, which is what these words say.
+    /// Advances time until a member exits, and asserts that the error contains `reason`.
     fn until_ended(&mut self, words: &str) {
         for _ in 0..PATIENCE {
             if let Err(what) = self.world.step() {
@@ -72,10 +72,11 @@ impl Scene {
                 return;
             }
         }
-        panic!("nobody has ended: {words}");
+        panic!("no member exited with {words}");
     }
 
-    /// The survivor lacks the last writes; the newest revision that a client was told.
+    /// Kills the majority after writes that the survivor missed. Returns the last acknowledged
+    /// revision.
     fn lose_majority(&mut self) -> i64 {
         let (survivor, lost) = (self.survivor, self.lost);
         let ways: Vec<_> =
@@ -88,8 +89,8 @@ impl Scene {
         told.unwrap()
     }
 
-    /// Tells the survivor to go on alone, and has its power fail at some operation of its log's
-    /// disk from then on; how often it had to start again.
+    /// Forces recovery on the survivor, with a power failure at log disk operation `fails_at`.
+    /// Returns the number of resulting restarts.
     fn recover(&mut self, jump: Jump, fails_at: u64) -> u64 {
         let survivor = self.survivor;
         self.world.ask(survivor, Request::Recover);
@@ -110,14 +111,14 @@ impl Scene {
                 return machine.life() - life;
             }
         }
-        panic!("the survivor does not lead");
+        panic!("survivor did not become leader");
     }
 }
 
 struct Outcome {
-    /// No client was told a revision of the new cluster that it knows from the old one.
+    /// The new cluster reused no revision that the old one acknowledged.
     is_new: bool,
-    /// How often the recovery was interrupted.
+    /// Number of times the recovery was interrupted.
     interruptions: u64,
 }
 
@@ -137,7 +138,7 @@ fn run(seed: u64, jump: Jump) -> Outcome {
     let first = scene.write(survivor, "a", "after");
     assert_eq!((scene.read("a"), scene.read("b")), ("after".to_owned(), "before".to_owned()));
 
-    // They may elect one of them until the survivor has told them. It gets nothing from them.
+    // The old members may elect a leader before the survivor rejects them, but must not affect it.
     lost.iter().for_each(|&index| scene.world.start_one(index));
     for _ in lost {
         scene.until_ended("LeftOut");
@@ -154,10 +155,10 @@ fn a_survivor_goes_on_alone_whenever_its_power_fails_and_the_others_find_no_plac
     let mut interruptions = 0;
     for seed in 1..=24 {
         let outcome = run(seed, Jump::Made);
-        assert!(outcome.is_new, "seed {seed}: a revision was told twice");
+        assert!(outcome.is_new, "seed {seed}: revision reused");
         interruptions += outcome.interruptions;
     }
-    assert!(interruptions >= 3, "it was interrupted {interruptions} times only");
+    assert!(interruptions >= 3, "only {interruptions} interruptions");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The long way that a witness is there for: a voter is away for long, the only other one that
-//! holds keys dies, and the first comes back. Only the witness has what it missed.
+//! Witness catch-up: one voter is partitioned for a long time, the other voter crashes, and the
+//! first returns. Only the witness has the entries it missed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,22 +20,21 @@ use super::{
 
 const WITNESS: usize = 2;
 
-/// More than a witness forgets of what somebody lacks, and than a leader keeps for members that
-/// are behind.
+/// Number of missed writes. Exceeds the default log retention of both the witness and the leader.
 const MISSED: usize = 1500;
 
-/// Writes under way at a time.
+/// Number of concurrent writers.
 const WRITERS: usize = 25;
 
 /// Longer than any run.
 const FOR_EVER_MS: u64 = 1 << 40;
 
-/// An election or two, and the time to send all that was missed.
+/// Allows for up to two elections and the catch-up.
 const RECOVERY_MS: u64 = 10_000;
 
 struct Scene {
     world: World,
-    /// Of the two that hold keys: the one that leads, and the one that is to be away.
+    /// The two data-bearing voters: the leader, and the follower to partition.
     leader: usize,
     away: usize,
 }
@@ -64,7 +63,7 @@ impl Scene {
         self.world.machine(member).applied()
     }
 
-    /// The revision after so many writes, all of them acknowledged.
+    /// Performs `count` writes, which must all succeed. Returns the last revision.
     fn write(&mut self, count: usize) -> i64 {
         let (shared, leader) = (self.world.shared(), self.leader);
         self.world.carry_out(async move {
@@ -81,7 +80,7 @@ impl Scene {
         })
     }
 
-    /// The revision that a strong read sees there, once somebody who holds keys leads.
+    /// Waits for `member` to become leader and returns the revision of a linearizable read.
     fn read(&mut self, member: usize) -> Option<i64> {
         let mut waited = 0;
         while self.world.leader() != Some(member) {
@@ -102,19 +101,19 @@ impl Scene {
     }
 }
 
-/// The last revision that was acknowledged, and the one that a voter sees that missed all of it.
+/// Returns the last acknowledged revision and the revision read from the lagging voter.
 fn long_absence(seed: u64, broken: Broken) -> (i64, Option<i64>) {
     let mut scene = Scene::new(seed, broken);
     scene.write(WRITERS);
     scene.cut_off(true);
     let acknowledged = scene.write(MISSED);
-    // The leader has long purged what is missing, and the witness asks what it may forget.
+    // Let the leader purge the missed entries and the witness check how far it can purge.
     scene.world.pass(5000);
     scene.world.die(scene.leader, Death::PowerLoss, FOR_EVER_MS);
     let lent = scene.world.terms_lent();
     scene.cut_off(false);
     let seen = scene.read(scene.away);
-    assert!(seen.is_none() || scene.world.terms_lent() > lent, "nobody else had it");
+    assert!(seen.is_none() || scene.world.terms_lent() > lent, "witness never led");
     (acknowledged, seen)
 }
 
@@ -132,7 +131,7 @@ fn a_witness_that_forgets_what_a_voter_lacks_is_found() {
     assert_eq!(found.1, None, "{found:?}");
 }
 
-/// Its Raft starts anew, and whoever ordered that is gone before it has, as a leader that dies.
+/// The caller of the Raft restart goes away before it completes, as when a leader crashes.
 #[test]
 fn a_witness_whose_raft_starts_anew_leaves_elections_to_others() {
     let milliseconds = Duration::from_millis;
@@ -140,11 +139,11 @@ fn a_witness_whose_raft_starts_anew_leaves_elections_to_others() {
         let mut scene = Scene::new(seed, Broken::Not);
         scene.write(WRITERS);
         let lent = scene.world.terms_lent();
-        // It would be the first to stand.
+        // Give the witness the shortest timeout, so that it would campaign first.
         assert!(scene.world.machine(WITNESS).order_raft(milliseconds(50), Duration::ZERO));
         assert!(scene.world.machine(scene.away).restart_raft(milliseconds(300)));
         scene.world.pass(100);
-        // Or the witness would have to help it.
+        // Let the follower catch up, so that it does not need the witness's log.
         while scene.applied(scene.away) < scene.applied(scene.leader) {
             scene.world.pass(1);
         }
@@ -155,7 +154,7 @@ fn a_witness_whose_raft_starts_anew_leaves_elections_to_others() {
     }
 }
 
-/// It keeps its log for others, and no longer than they need it.
+/// A witness retains its log only while a voter needs it.
 #[test]
 fn a_witness_forgets_what_all_have() {
     let mut scene = Scene::new(1, Broken::Not);
@@ -163,6 +162,6 @@ fn a_witness_forgets_what_all_have() {
     scene.world.pass(5000);
     let files = scene.world.disk(WITNESS);
     let (log, _writer) = Log::open(Arc::new(files), log_options()).unwrap();
-    let purged = log.state().purged.expect("something is gone").index;
+    let purged = log.state().purged.expect("log was not purged").index;
     assert!(purged > MISSED as u64, "{purged}");
 }

@@ -1,4 +1,4 @@
-//! A run: machines, network, clients and faults, one millisecond after the other, from one seed.
+//! Simulation driver: steps machines, network, clients and faults in 1 ms ticks from one seed.
 
 mod inject;
 pub(crate) mod join;
@@ -35,11 +35,11 @@ use super::{
     network, panics, readers,
 };
 
-/// Clients find a cluster that works, at first.
+/// Faults start late, so that clients first see a healthy cluster.
 const FAULTS_FROM_MS: u64 = 1000;
 const FAULTS_UNTIL_MS: u64 = 7000;
 
-/// After this much time nobody waits any more for a cluster that is left in peace.
+/// Deadline for the cluster to converge after faults stop.
 const END_MS: u64 = 40_000;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(crate) struct Report {
     pub trace: Vec<String>,
 }
 
-/// What was found in a run, with what led to it.
+/// A failed run: the violation and the trace leading to it.
 pub(crate) struct Finding {
     pub what: String,
     pub trace: Vec<String>,
@@ -60,15 +60,15 @@ impl fmt::Debug for Finding {
     }
 }
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// Something is wrong.
+/// Fails if an invariant is violated or a task panics.
 pub(crate) fn run(seed: u64, roles: Roles, broken: Broken) -> Result<Report, Finding> {
     run_prepared(seed, (roles, broken), World::plan_upgrades)
 }
 
-/// `prepare` decides what the members run, and may add clients.
+/// Like [`run`], with `prepare` choosing member versions and optionally adding clients.
 fn run_prepared(
     seed: u64,
     (roles, broken): (Roles, Broken),
@@ -107,22 +107,22 @@ pub(crate) struct World {
     machines: Vec<Machine>,
     clients: Runtime,
     network: turmoil::Sim<'static>,
-    /// For each way, how many reasons there are why nothing gets through.
+    /// Number of active faults blocking each directed link.
     blocked: [[u32; MEMBERS]; MEMBERS],
     nemesis: Nemesis,
     random: StdRng,
     now: u64,
-    /// What is to happen, by time and number.
+    /// Scheduled actions, keyed by time and sequence number.
     agenda: BTreeMap<(u64, u64), Action>,
     agenda_items: u64,
     latency_ms: u64,
-    /// What members' flags may have as their heartbeat interval, in milliseconds, at each start.
+    /// Heartbeat intervals to choose from at each start, in milliseconds.
     heartbeats: &'static [u64],
-    /// What members may run at each start, by the newest format that it knows.
+    /// Binaries to choose from at each start, identified by their newest supported format.
     programs: &'static [Format],
-    /// By which timing each member was last seen to go, and in which life.
+    /// Last observed timing of each member, with its crash count at the time.
     timings: [Option<(u64, Timing)>; MEMBERS],
-    /// Terms and who led in them, with the life of the process that did.
+    /// Observed `(term, leader)` pairs, with the leader's crash count at the time.
     leaders: BTreeMap<(u64, MemberId), u64>,
     coverage: Coverage,
 }
@@ -140,7 +140,7 @@ impl World {
             .min_message_latency(Duration::from_micros(100))
             .max_message_latency(Duration::from_millis(latency_ms));
         if random.random_bool(0.3) {
-            // Lost messages break connections: the simulated network sends nothing twice.
+            // Message loss breaks connections, because the simulated network never retransmits.
             builder.fail_rate(random.random_range(0.0001..0.002)).repair_rate(0.3);
         }
         let mut network = builder.build();
@@ -173,7 +173,7 @@ impl World {
         let doors: Vec<Door> = machines.iter().map(|machine| machine.door.clone()).collect();
         let shared = clients::Shared {
             roles,
-            doors: doors.try_into().unwrap_or_else(|_| panic!("one for each member")),
+            doors: doors.try_into().unwrap_or_else(|_| panic!("one per member")),
             starts: Arc::default(),
             history,
             finishing: Arc::default(),
@@ -201,7 +201,7 @@ impl World {
 
     fn run(&mut self, prepare: fn(&mut World)) -> Result<(), String> {
         if self.random.random_bool(0.5) {
-            // The members agree on the longest that any of them has.
+            // The cluster adopts the longest interval configured on any member.
             self.heartbeats = &[25, 40, 60];
         }
         prepare(self);
@@ -247,16 +247,16 @@ impl World {
         while outcome.lock().unwrap().is_none() {
             self.step()?;
             if self.now >= end_ms {
-                return Err("the clients did not come to an end".to_owned());
+                return Err("timed out waiting for clients".to_owned());
             }
         }
-        let last = outcome.lock().unwrap().take().expect("it is there")?;
-        self.note(format!("all agree at {last}"));
+        let last = outcome.lock().unwrap().take().expect("outcome is set")?;
+        self.note(format!("converged at revision {last}"));
         let book = self.shared.history.book();
         check::check(&book, last)
     }
 
-    /// All members, for a run without faults of its own.
+    /// Starts all members without the nemesis.
     pub(crate) fn start(&mut self) {
         (0..MEMBERS).for_each(|index| self.act(Action::Start(index)));
     }
@@ -273,7 +273,7 @@ impl World {
         self.shared.clone()
     }
 
-    /// Lets time go by until somebody leads.
+    /// Advances time until there is a leader.
     pub(crate) fn until_led(&mut self) -> usize {
         loop {
             self.step().unwrap();
@@ -287,7 +287,7 @@ impl World {
         (0..ms).for_each(|_| self.step().unwrap());
     }
 
-    /// Who leads, as its own machine believes.
+    /// Returns the first member that considers itself leader.
     pub(crate) fn leader(&self) -> Option<usize> {
         let leads = |index: &usize| {
             let believed = self.machines[*index].leadership();
@@ -296,7 +296,7 @@ impl World {
         (0..MEMBERS).find(leads)
     }
 
-    /// Members keep their whole log.
+    /// Disables log purging.
     pub(crate) fn keep_log(&mut self) {
         for machine in &mut self.machines {
             machine.settings.snapshot_count = 1 << 20;
@@ -304,7 +304,7 @@ impl World {
         }
     }
 
-    /// Every message between members arrives, after exactly so long.
+    /// Makes all peer links lossless, with a fixed one-way latency.
     pub(crate) fn set_distance(&mut self, one_way_ms: u64) {
         self.network.set_fail_rate(0.0);
         let latency = Duration::from_millis(one_way_ms);
@@ -313,18 +313,18 @@ impl World {
         }
     }
 
-    /// Has a client do its work from now on.
+    /// Spawns a task on the client runtime.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.clients.spawn(work);
     }
 
-    /// What a member's disk holds, once it is dead.
+    /// Kills a member and returns its disk.
     pub(crate) fn disk(&mut self, index: usize) -> FaultyFiles {
         self.machines[index].die(Death::Kill);
         self.machines[index].files.clone()
     }
 
-    /// In how many terms a witness has led.
+    /// Returns the number of terms in which a witness was leader.
     pub(crate) fn terms_lent(&self) -> usize {
         let roles = self.shared.roles.iter().enumerate();
         let witnesses = roles.filter(|(_, role)| **role == Role::Witness);
@@ -332,7 +332,7 @@ impl World {
         self.leaders.keys().filter(|(_, leader)| ids.contains(leader)).count()
     }
 
-    /// Has a client do its work, while time goes by.
+    /// Runs a client task to completion, advancing simulated time.
     pub(crate) fn carry_out<T: Send + 'static>(
         &mut self,
         work: impl Future<Output = T> + Send + 'static,
@@ -360,10 +360,10 @@ impl World {
             let action = entry.remove();
             self.act(action);
         }
-        self.network.step().map_err(|error| format!("the network: {error}"))?;
+        self.network.step().map_err(|error| format!("network: {error}"))?;
         self.clients.block_on(async { tokio::time::sleep(STEP).await });
         if let Some(panic) = panics::take() {
-            return Err(format!("a client: {panic}"));
+            return Err(format!("client: {panic}"));
         }
         let mut order: [usize; MEMBERS] = std::array::from_fn(|index| index);
         order.shuffle(&mut self.random);
@@ -377,26 +377,26 @@ impl World {
         Ok(())
     }
 
-    /// Notes who leads, and whether a member has ended by itself.
+    /// Records leadership and checks whether the member has exited.
     fn look_after(&mut self, index: usize) -> Result<(), String> {
         let (machine, history) = (&self.machines[index], &self.shared.history);
         if let Some((term, leader)) = machine.leadership()
             && leader == machine.id()
         {
-            // openraft tells leaders of the same term apart by their ids, so there may be several
-            // in a term, but each of them only once: a vote outlives the process that gave it.
+            // openraft identifies a leader by term and ID, so a term may have several leaders. Each
+            // may be elected only once, because votes survive restarts.
             let known = *self.leaders.entry((term, leader)).or_insert_with(|| {
                 history.note(|| format!("m{leader} leads in term {term}"));
                 machine.life()
             });
             if known != machine.life() {
-                return Err(format!("m{leader} was made the leader of term {term} twice"));
+                return Err(format!("m{leader} was elected twice in term {term}"));
             }
         }
         self.look_at_timing(index);
         let Some(reason) = self.machines[index].ended() else { return Ok(()) };
         if !self.machines[index].is_failing {
-            return Err(format!("m{} ended by itself: {reason}", index + 1));
+            return Err(format!("m{} exited unexpectedly: {reason}", index + 1));
         }
         self.coverage.torn_writes += 1;
         let down_ms = self.random.random_range(1..500);
@@ -411,7 +411,7 @@ impl World {
         match self.timings[index].replace(now) {
             Some((life, before)) if life == now.0 && before != timing => {
                 self.coverage.retimed += 1;
-                self.note(format!("m{} waits {:?} for a leader", index + 1, timing.election));
+                self.note(format!("m{} election timeout is {:?}", index + 1, timing.election));
             }
             Some(_) | None => {}
         }
@@ -446,9 +446,9 @@ impl World {
         }
     }
 
-    /// Ends all faults at once.
+    /// Heals all faults and stops the nemesis.
     pub(crate) fn leave_in_peace(&mut self) {
-        self.note("left in peace".to_owned());
+        self.note("faults stopped".to_owned());
         for action in std::mem::take(&mut self.agenda).into_values() {
             match action {
                 Action::Strike | Action::Wipe(_) => {}

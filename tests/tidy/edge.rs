@@ -1,4 +1,4 @@
-//! Rules for the modules that clients reach: no import cycle, no way around admission.
+//! Lints for the client-facing modules: no import cycles, and no bypassing admission.
 //! `tests/interop/admission_test.go` calls every gRPC method.
 
 use std::{
@@ -11,7 +11,7 @@ use super::{is_tests, named_after, occurrences, visit};
 /// Routes whose handlers take every request through admission.
 const ADMITTED: &[&str] = &["/ui", "/ui/", "/ui/history", "/v3/", "/v3/{*path}"];
 
-/// Routes that anybody may read, as in etcd. They show no key and change nothing.
+/// Unauthenticated routes, as in etcd. They are read-only and expose no keys.
 const PUBLIC: &[&str] = &[
     "/version",
     "/metrics",
@@ -27,7 +27,7 @@ const PUBLIC: &[&str] = &[
     "/debug/events",
 ];
 
-/// Gives `check` the path below `folder`, and the code without its tests, of each file.
+/// Calls `check` with the relative path and non-test code of each file under `dir`.
 fn each_file(folder: &str, mut check: impl FnMut(&Path, &str)) {
     visit(Path::new(folder), &mut |path, text| {
         if !is_tests(path) {
@@ -81,5 +81,5 @@ fn the_grpc_modules_have_no_import_cycle() {
     {
         imports.remove(&leaf);
     }
-    assert!(imports.is_empty(), "these are in a cycle, or import one: {imports:#?}");
+    assert!(imports.is_empty(), "modules in or depending on a cycle: {imports:#?}");
 }

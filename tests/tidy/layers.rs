@@ -1,7 +1,7 @@
-//! Which module may import which. ARCHITECTURE.md has the same as tables.
+//! Allowed imports between modules. Keep in sync with the tables in ARCHITECTURE.md.
 
-/// Each module of `src/base` and `src/server` with what of these it may import besides itself,
-/// lowest layer first. Cargo keeps the crates apart; the tools are free among themselves.
+/// Each module of `src/base` and `src/server` with the modules it may import, lowest layer first.
+/// Cargo enforces crate boundaries; imports within `src/tools` are unrestricted.
 pub(crate) const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
     ("duration", &[]),
@@ -125,7 +125,7 @@ const CORE: &[&str] = &[
     "types",
     "proto",
 ];
-/// Of the core, the edge imports the error enums.
+/// The edge imports core modules only for their error enums.
 const EDGE: &[&str] = &[
     "sync",
     "settings",
@@ -146,13 +146,13 @@ const EDGE: &[&str] = &[
     "tls",
     "telemetry",
 ];
-/// Stands for every module.
+/// Wildcard: any module.
 pub(crate) const ALL: &[&str] = &["*"];
-/// Stands for every module that comes before it.
+/// Wildcard: any module listed earlier.
 pub(crate) const LOWER: &[&str] = &["panics", "<"];
 
-/// The floors of `node`, lowest first: each uses itself and those below. Its other modules are what
-/// all of them share.
+/// Layers within `node`, lowest first. Each may import only earlier layers. Unlisted modules are
+/// shared by all.
 pub(crate) const FLOORS: &[&str] = &[
     "state",
     "members",

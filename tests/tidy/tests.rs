@@ -1,8 +1,8 @@
-//! That the rules are found to be broken where they are.
+//! Tests that each lint detects its violations.
 
 use super::*;
 
-/// The fault that the checker finds in this code at that path; none for `None`.
+/// Asserts that `code` at `path` yields exactly the expected violation, or none for `None`.
 #[track_caller]
 fn finds(path: &str, code: &str, fault: Option<&str>) {
     let found = check(Path::new(path), &format!("//! A file.\n{code}\n"));
@@ -58,8 +58,8 @@ fn what_members_could_do_differently_is_found() {
 #[test]
 fn words_out_of_place_are_found() {
     finds("src/server/storage.rs", "use rocksdb::DB;", None);
-    finds("src/server/mvcc.rs", "use rocksdb::DB;", Some("only `storage` names RocksDB"));
-    finds("src/server/node.rs", "use openraft::Raft;", Some("only `raft` names openraft"));
+    finds("src/server/mvcc.rs", "use rocksdb::DB;", Some("only `storage` may use RocksDB"));
+    finds("src/server/node.rs", "use openraft::Raft;", Some("only `raft` may use openraft"));
     finds(
         "src/base/tls.rs",
         "std::env::var(X)",
@@ -67,14 +67,14 @@ fn words_out_of_place_are_found() {
     );
     finds("src/server/config/raw.rs", "std::env::vars_os()", None);
     finds("src/base/tls.rs", "env!(X)", None);
-    let unwrap = "outside tests, return the error or `expect` with the reason why there is none";
+    let unwrap = "outside tests, return the error or use `expect` with a reason";
     finds("src/base/tls.rs", "read(path).unwrap();", Some(unwrap));
     finds("src/base/tls.rs", "read(path).unwrap_or(0);", None);
     finds("src/base/tls.rs", "#[cfg(test)]\nread(path).unwrap();", None);
-    let allow = "`#[expect(..., reason = \"...\")]` says why, and ends with its reason";
+    let allow = "use `#[expect(..., reason = \"...\")]` instead";
     finds("src/base/tls.rs", "#[allow(dead_code)]", Some(allow));
-    finds("src/server/node.rs", "use super::super::x;", Some("name the module from `crate::`"));
-    let status = Some("statuses are made in src/server/grpc/status.rs only");
+    finds("src/server/node.rs", "use super::super::x;", Some("use a `crate::` path"));
+    let status = Some("only src/server/grpc/status.rs may create a status");
     finds("src/server/grpc/kv.rs", "Err(Status::internal(text))", status);
     finds("src/server/http.rs", "tonic::Status::new(code, text)", status);
     finds("src/server/grpc/status.rs", "Status::new(code, text)", None);
@@ -88,10 +88,10 @@ fn files_that_are_too_long_or_say_nothing_are_found() {
     finds("src/server/node.rs", &function(68), None);
     finds("src/server/node.rs", &function(69), Some("a function over 70 lines"));
     finds("src/server/node.rs", &"x;\n".repeat(498), None);
-    finds("src/server/node.rs", &"x;\n".repeat(500), Some("which two things is it about?"));
+    finds("src/server/node.rs", &"x;\n".repeat(500), Some("split the file"));
     finds("src/server/node.rs", &"x".repeat(101), Some("over 100 columns"));
-    let name = "`utils` says nothing; name the file by what it is about";
+    let name = "`utils` is too generic; name the file after its subject";
     finds("src/server/node/utils.rs", "", Some(name));
     let unsaid = check(Path::new("src/server/node.rs"), "use std::fs;\n");
-    assert!(unsaid[0].contains("a file starts by saying what it is for"), "{unsaid:?}");
+    assert!(unsaid[0].contains("missing module doc comment"), "{unsaid:?}");
 }

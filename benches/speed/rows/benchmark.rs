@@ -1,4 +1,4 @@
-//! etcd's own tool `benchmark` as the generator: a check of ours, with the client that people use.
+//! Cross-checks our load generator against etcd's `benchmark` tool, which uses the official client.
 
 use anyhow::{Context, ensure};
 use tokio::process::Command;
@@ -11,7 +11,7 @@ use crate::{
 };
 use testkit::members::Setup;
 
-/// Without a size of the key space, the tool puts one key only.
+/// Without `--key-space-size`, the tool writes a single key.
 const PUT: &str = "put --key-size=16 --val-size=256 --key-space-size=100000";
 
 pub(super) async fn measure(stage: &Stage) -> Figures {
@@ -37,9 +37,9 @@ pub(super) async fn measure(stage: &Stage) -> Figures {
     Ok(figures)
 }
 
-/// The figures of the tool's report, which must list no errors.
+/// Parses the tool's report. Fails if it lists errors.
 fn read(report: &str) -> Figures {
-    ensure!(!report.contains("Error distribution"), "requests have failed:\n{report}");
+    ensure!(!report.contains("Error distribution"), "requests failed:\n{report}");
     let after = |words: &str| {
         let rest = report.lines().find_map(|line| line.trim().strip_prefix(words));
         let number = rest.and_then(|rest| rest.split_whitespace().next()?.parse().ok());

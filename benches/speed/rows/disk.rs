@@ -1,5 +1,5 @@
-//! Bytes written for each put. They are counted until the members have stopped, so that writing
-//! later is not taken for writing less.
+//! Bytes written per put. Counting continues through shutdown, so that deferred writes are
+//! included.
 
 use std::{process, time::Duration};
 
@@ -32,7 +32,7 @@ pub(super) async fn trickle(stage: &Stage) -> Figures {
     .await
 }
 
-/// `put` returns how many puts it has made.
+/// Measures the disk writes caused by `put`, which returns its number of puts.
 async fn written(stage: &Stage, put: impl AsyncFnOnce(&Run) -> anyhow::Result<f64>) -> Figures {
     let run = stage.start(Setup::new(3), 100).await?;
     nix::unistd::sync();
@@ -40,7 +40,7 @@ async fn written(stage: &Stage, put: impl AsyncFnOnce(&Run) -> anyhow::Result<f6
     let (dirtied, disk) = (dirtied.sum::<anyhow::Result<f64>>()?, run.disk()?);
     let puts = put(&run).await?;
     let mut cluster = run.disconnect();
-    // Last, or it would wait for a successor that can't be elected.
+    // Stop the leader last, or it would wait for a successor that cannot be elected.
     let leader = cluster.leader().await;
     for step in 1..=3 {
         cluster.stop((leader + step) % 3).await;

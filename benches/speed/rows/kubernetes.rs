@@ -1,4 +1,4 @@
-//! What the largest Kubernetes clusters ask of their store.
+//! Workloads modelled on the largest Kubernetes clusters.
 
 use std::time::{Duration, Instant};
 
@@ -16,19 +16,19 @@ use crate::{
 };
 use testkit::members::Setup;
 
-/// All objects of one kind go over one connection from each of three API servers to each member.
+/// For each resource type, each of 3 API servers has one connection to each member.
 const CONNECTIONS: usize = 9;
 
-/// Pods that are created or deleted at once.
+/// Number of concurrent pod creates or deletes.
 const PODS_AT_ONCE: usize = 64;
 
-/// How often a node renews its Lease.
+/// Renewal interval of a node's Lease.
 const RENEWAL_SECONDS: usize = 10;
 
-/// How long a store that was full is given to take writes again.
+/// Time allowed for a full store to accept writes again.
 const RECOVERY_MAX: Duration = Duration::from_mins(1);
 
-/// Starts members, and gives each node its Lease object.
+/// Starts a cluster and creates one Lease object per node.
 async fn with_nodes(stage: &Stage, setup: Setup, nodes: usize) -> anyhow::Result<(Run, Objects)> {
     let run = stage.shared().start(setup, CONNECTIONS).await?;
     let (prefix, count) = ("/registry/leases/kube-node-lease/", stage.count(nodes));
@@ -49,7 +49,7 @@ pub(super) async fn heartbeat(stage: &Stage) -> Figures {
     let (run, leases) = with_nodes(stage, Setup::new(3), 130_000).await?;
     let time = stage.time(Duration::from_mins(10));
     let mut cost = run.cost(async { Ok(renewing(&run, &leases, sleep(time)).await.0) }).await?;
-    // The wait for the last answers takes a fraction off the rate that was asked for.
+    // Waiting for the last responses lowers the rate slightly below the requested one.
     cost.throughput.value = cost.throughput.value.round();
     cost.throughput.target = Some(Target::AtLeast(13_000.0));
     cost.p99.target = Some(Target::AtMost(0.1));
@@ -59,7 +59,7 @@ pub(super) async fn heartbeat(stage: &Stage) -> Figures {
 pub(super) async fn cliff(stage: &Stage) -> Figures {
     let mut setup = Setup::new(3);
     setup.flags.push(format!("--quota-backend-bytes={}", stage.count(1024) << 20));
-    // As a variable, since etcd has no such flag and would refuse to start.
+    // Set through the environment, because etcd would reject the unknown flag.
     setup.environment.push(("ETCD_AUTO_DISARM_NOSPACE".into(), "true".into()));
     let (run, leases) = with_nodes(stage, setup, 10_000).await?;
     let pods = Objects::absent(Keys::pods(100_000, 50_000));
@@ -69,7 +69,7 @@ pub(super) async fn cliff(stage: &Stage) -> Figures {
         let delete = async |number| Ok(pods.delete(&run, number).await.is_err());
         let refusals = load::each(stored / 2, PODS_AT_ONCE, delete).await?;
         let refused = refusals.into_iter().filter(|it| *it).count();
-        // A store that refuses this stays full, and the figures say so.
+        // If this is rejected, the store stays full and the metrics show it.
         let _ = keys::compact(&run).await;
         let mut works = false;
         while !works && full.elapsed() < stage.time(RECOVERY_MAX) {
@@ -87,7 +87,7 @@ pub(super) async fn cliff(stage: &Stage) -> Figures {
     renewing(&run, &leases, scene).await.1
 }
 
-/// Creates pods until the store is full, and returns how many before the first that is refused.
+/// Creates pods until the quota is exceeded. Returns the number created before the first rejection.
 async fn fill_up(run: &Run, pods: &Objects) -> anyhow::Result<usize> {
     let create = |number| async move { (number, pods.write(run, number).await) };
     let mut created = stream::iter(0..pods.keys.count).map(create).buffered(PODS_AT_ONCE);
@@ -97,7 +97,7 @@ async fn fill_up(run: &Run, pods: &Objects) -> anyhow::Result<usize> {
             outcome => outcome?,
         }
     }
-    bail!("the store is never full")
+    bail!("quota was never exceeded")
 }
 
 pub(super) async fn api_server(stage: &Stage) -> Figures {

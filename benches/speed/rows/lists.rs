@@ -1,4 +1,4 @@
-//! Lists of many keys.
+//! Large range reads.
 
 use std::time::Duration;
 

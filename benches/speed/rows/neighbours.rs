@@ -1,4 +1,4 @@
-//! What one client's heavy work does to the latency of the others' puts.
+//! Noisy neighbours: put latency while another client runs a heavy operation.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use testkit::members::Setup;
 
 const PUTS_PER_SECOND: usize = 500;
 
-/// How long members are left alone after they were filled, and how long quiet puts are measured.
+/// Settling time after the preload, and duration of the baseline measurement.
 const QUIET: Duration = Duration::from_secs(5);
 
 pub(super) async fn compaction(stage: &Stage) -> Figures {
@@ -44,7 +44,7 @@ pub(super) async fn lists(stage: &Stage) -> Figures {
     let run = stage.start(Setup::new(3), 12).await?;
     let keys = Keys::pods(stage.count(10_000), 10 << 10);
     keys.fill(&run).await?;
-    // On connections of their own, or puts would wait behind their bytes whatever the server does.
+    // Use separate connections, or puts would suffer head-of-line blocking on any server.
     let list = async |number| {
         keys.stream(&Connection::open(run.cluster.client_address(number % 3), None).await?).await
     };

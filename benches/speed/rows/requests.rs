@@ -1,4 +1,4 @@
-//! Puts, transactions and gets of single keys.
+//! Single-key puts, txns and gets.
 
 use std::time::{Duration, Instant};
 
@@ -14,15 +14,16 @@ use crate::{
 use base::proto::etcdserverpb::RangeRequest;
 use testkit::members::Setup;
 
-/// kube-apiserver opens a connection for each kind of object.
+/// kube-apiserver opens one connection per resource type.
 const API_SERVER_CONNECTIONS: usize = 64;
 
 pub(super) const TXN_CLIENTS: usize = 256;
 
-/// Long enough for several flushes of the state, which small puts cause only every few seconds.
+/// Long enough to include several memtable flushes, which small puts trigger only every few
+/// seconds.
 const PUTS_MEASURED: Duration = Duration::from_secs(12);
 
-/// Objects of which no two of [`TXN_CLIENTS`] update the same.
+/// Returns a key set sized so that the [`TXN_CLIENTS`] never conflict.
 pub(super) fn txn_keys(stage: &Stage) -> Keys {
     let count = 40 * stage.count(TXN_CLIENTS);
     Keys { prefix: "/registry/configmaps/default/", count, value_bytes: 1024 }
@@ -34,7 +35,7 @@ pub(super) async fn put(stage: &Stage, setup: Setup) -> Figures {
     Ok(aimed(run.at_full_load_for(PUTS_MEASURED, 1000, put).await?, 2.0, 0.45))
 }
 
-/// What a write costs for good: its version is removed in the end, and that is counted, too.
+/// Measures the lifetime cost of a write, including its eventual compaction.
 pub(super) async fn put_compacted(stage: &Stage) -> Figures {
     let (run, keys) = (stage.start(Setup::new(3), 100).await?, Keys::small(100_000));
     let (time, mut behind) = (stage.time(Duration::from_secs(40)), Duration::ZERO);
@@ -94,7 +95,7 @@ pub(super) async fn get(stage: &Stage, setup: Setup) -> Figures {
     Ok(figures)
 }
 
-/// The figures, with the ratios that throughput and processor time should reach.
+/// Returns the metrics with target ratios for throughput and CPU time.
 fn aimed(mut cost: Cost, throughput: f64, processor: f64) -> Vec<Figure> {
     cost.throughput.target = Some(Target::RatioAtLeast(throughput));
     cost.processor.target = Some(Target::RatioAtMost(processor));

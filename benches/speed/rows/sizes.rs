@@ -1,4 +1,4 @@
-//! How costs grow with the number of keys, the number of members and the size of values.
+//! Scaling with key count, member count and value size.
 
 use std::time::{Duration, Instant};
 
@@ -18,16 +18,16 @@ use crate::{
 use base::proto::etcdserverpb::RangeRequest;
 use testkit::members::Setup;
 
-/// How long members are left alone before their memory is read.
+/// Idle time before memory is sampled.
 const SETTLE: Duration = Duration::from_secs(30);
 
-/// Longer than any server needs to start with what is stored here.
+/// Startup timeout, sufficient for either server at these data sizes.
 const START_MAX: Duration = Duration::from_mins(15);
 
 pub(super) async fn million(stage: &Stage) -> Figures {
     let (run, keys) = filled(stage, 3, 1_000_000).await?;
     let memory = memory(stage, &run).await;
-    // A member that is killed at rest has nothing to replay.
+    // Write first: a member killed while idle has nothing to replay.
     Keys { count: keys.count / 10, ..keys }.fill(&run).await?;
     Ok(vec![memory, restart(stage, run, keys).await?.aim(Target::RatioAtMost(0.3))])
 }
@@ -76,7 +76,7 @@ async fn memory(stage: &Stage, run: &Run) -> Figure {
     Figure::new("memory", Unit::Bytes, run.resident_bytes()).aim(Target::RatioAtMost(0.6))
 }
 
-/// Kills a member, which does not lead unless it is the only one, and starts it again.
+/// Kills and restarts a follower (or the only member), and measures the time until it serves reads.
 async fn restart(stage: &Stage, run: Run, keys: Keys) -> anyhow::Result<Figure> {
     let mut cluster = run.disconnect();
     let member = (cluster.leader().await + 1) % cluster.indices().len();
@@ -90,11 +90,11 @@ async fn restart(stage: &Stage, run: Run, keys: Keys) -> anyhow::Result<Figure> 
             sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(START_MAX, served).await.context("the member does not serve again")?;
+    timeout(START_MAX, served).await.context("member did not restart")?;
     Ok(Figure::new("SIGKILL to linearizable get", Unit::Seconds, killed.elapsed().as_secs_f64()))
 }
 
-/// The processor time of several kinds of request.
+/// CPU time per request, by request type.
 type Costs = [(&'static str, Figure); 4];
 
 async fn costs(stage: &Stage, (run, keys): &(Run, Keys)) -> anyhow::Result<Costs> {

@@ -27,7 +27,7 @@ use base::proto::{
 };
 use testkit::{members::Setup, statistics::quantile};
 
-/// A `WatchResponse` whose events are not decoded, which would make the generator the limit.
+/// A `WatchResponse` with undecoded events. Decoding them would make the generator the bottleneck.
 #[derive(Message)]
 struct Watched {
     #[prost(bool, tag = "4")]
@@ -78,7 +78,7 @@ pub(super) async fn keep_alive(stage: &Stage) -> Figures {
         let (id, call) = &clients[number % clients.len()];
         let mut call = call.lock().await;
         call.send(&LeaseKeepAliveRequest { id: *id })?;
-        ensure!(call.answer::<LeaseKeepAliveResponse>().await?.ttl > 0, "a lease has ended");
+        ensure!(call.answer::<LeaseKeepAliveResponse>().await?.ttl > 0, "lease expired");
         Ok(())
     };
     let mut cost = run.at_full_load(CLIENTS, renew).await?;
@@ -86,11 +86,11 @@ pub(super) async fn keep_alive(stage: &Stage) -> Figures {
     Ok(cost.figures())
 }
 
-/// A lease is late from when its time has passed since it was asked for, until a watcher hears that
-/// its key is gone. So the time of the grant itself counts, too, and few are under way at once.
+/// Measures expiry lag: from grant request time plus TTL until a watcher sees the key deleted. This
+/// includes grant latency, so grant concurrency is kept low.
 pub(super) async fn expiry(stage: &Stage) -> Figures {
     let (run, keys) = (stage.start(Setup::new(3), 3).await?, Keys::small(stage.count(20_000)));
-    // Time to grant them all; the last must still have the shortest time that a lease can have.
+    // Leave time for all grants; the last lease still needs the minimum TTL.
     let end = Instant::now() + Duration::from_millis(5000 + 2 * keys.count as u64);
     let ends = load::each(keys.count, 32, async |number| {
         let (connection, asked) = (run.connection(number), Instant::now());
@@ -102,14 +102,14 @@ pub(super) async fn expiry(stage: &Stage) -> Figures {
         Ok((put.key, asked + Duration::from_secs(seconds)))
     });
     let mut ends: HashMap<Bytes, Instant> = ends.await?.into_iter().collect();
-    // The member must have all puts, or the watcher would hear of them.
+    // Wait for the member to apply all puts, or the watcher would receive them.
     keys.get(run.connection(0), keys.one(0)).await?;
     let (mut call, mut late) = (watching(run.connection(0), keys, 1).await?, Vec::new());
     while !ends.is_empty() {
         for event in events(&mut call).await? {
             let end = Event::decode(event)?.kv.and_then(|kv| ends.remove(&kv.key));
-            let by = Instant::now().checked_duration_since(end.context("an unexpected event")?);
-            late.push(by.context("a lease has ended early")?.as_secs_f64());
+            let by = Instant::now().checked_duration_since(end.context("unexpected event")?);
+            late.push(by.context("lease expired early")?.as_secs_f64());
         }
     }
     Ok(vec![
@@ -118,7 +118,7 @@ pub(super) async fn expiry(stage: &Stage) -> Figures {
     ])
 }
 
-/// Returns the lease's id.
+/// Grants a lease and returns its ID.
 async fn grant(connection: &Connection, seconds: u64) -> anyhow::Result<i64> {
     let request = LeaseGrantRequest { ttl: seconds.try_into()?, id: 0 };
     let LeaseGrantResponse { id, .. } =
@@ -126,7 +126,7 @@ async fn grant(connection: &Connection, seconds: u64) -> anyhow::Result<i64> {
     Ok(id)
 }
 
-/// A stream with this many watchers of all these keys.
+/// Opens a stream with `watchers` watchers on all of `keys`.
 async fn watching(connection: &Connection, keys: Keys, watchers: usize) -> anyhow::Result<Call> {
     let RangeRequest { key, range_end, .. } = keys.all();
     let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
@@ -134,12 +134,12 @@ async fn watching(connection: &Connection, keys: Keys, watchers: usize) -> anyho
     let mut call = connection.begin("/etcdserverpb.Watch/Watch").await?;
     (0..watchers).try_for_each(|_| call.send(&request))?;
     for _ in 0..watchers {
-        ensure!(events(&mut call).await?.is_empty(), "an event before all watchers were created");
+        ensure!(events(&mut call).await?.is_empty(), "got an event before all watchers were created");
     }
     Ok(call)
 }
 
-/// The encoded events of the next answer.
+/// Returns the encoded events of the next response.
 async fn events(call: &mut Call) -> anyhow::Result<Vec<Bytes>> {
     let Watched { canceled, events } = call.answer().await?;
     ensure!(!canceled, "a watcher was canceled");

@@ -1,8 +1,8 @@
-//! The filter that removes invalid authorities from HTTP/2 requests.
+//! Fuzzes the filter that removes invalid `:authority` headers from HTTP/2 requests.
 //!
-//! If the first byte is even, the rest is a connection after its preface: the output must not
-//! depend on how it is split. Otherwise the rest chooses requests and their encoding: the `h2`
-//! crate must accept each of them after the filter, with all other fields intact.
+//! If the first byte is even, the rest is the raw connection after the preface, and the output must
+//! not depend on how it is chunked. Otherwise the rest selects requests and their encoding, and
+//! `h2` must accept each filtered request with all other fields intact.
 
 #[path = "../../../tests/processes/gateway/authority/encoder.rs"]
 mod encoder;
@@ -12,7 +12,7 @@ mod encoder;
 mod server {
     mod authority;
 
-    /// The output for input that arrives in pieces of this size.
+    /// Runs the filter over `input` in chunks of `size` bytes.
     pub(super) fn filtered(input: &[u8], size: usize) -> Vec<u8> {
         let (mut requests, mut output) = (authority::Requests::default(), Vec::new());
         let mut space = [0; 1000];
@@ -45,13 +45,13 @@ use self::{
 use super::Script;
 use crate::memory;
 
-/// Requests of one connection.
+/// Maximum number of requests per connection.
 const REQUESTS_MAX: u32 = 64;
 
 const AUTHORITIES: [&[u8]; 6] =
     [b"a:1", b"[::1]:2379", b"http://a:1", b"#initially=[a:1]", b"a:1,b:2", b""];
 
-/// What the server must see of a request.
+/// A request as the server must receive it.
 struct Sent {
     authority: Option<Authority>,
     path: String,
@@ -64,7 +64,7 @@ pub fn run(input: &[u8]) {
         if mode % 2 == 0 { ([OPENING, rest].concat(), Vec::new()) } else { requests(rest) };
     let output = memory::bounded(16 * connection.len() + 4096, || {
         let whole = filtered(&connection, connection.len());
-        assert!(filtered(&connection, usize::from(*size) + 1) == whole, "it depends on the split");
+        assert!(filtered(&connection, usize::from(*size) + 1) == whole, "depends on chunking");
         whole
     });
     if !sent.is_empty() {
@@ -102,15 +102,15 @@ fn requests(script: &[u8]) -> (Vec<u8>, Vec<Sent>) {
 
 async fn check_received(connection: &[u8], sent: Vec<Sent>) {
     let (mut client, socket) = tokio::io::duplex(connection.len() + 4096);
-    client.write_all(connection).await.expect("the pipe has room");
+    client.write_all(connection).await.expect("pipe has capacity");
     let handshake = h2::server::Builder::new().handshake::<_, Bytes>(socket);
     let mut server = handshake.await.expect("the preface is intact");
-    // A stream whose handle is dropped is reset.
+    // Keep the handles: dropping one resets its stream.
     let mut open = Vec::new();
     for Sent { authority, path, metadata } in sent {
         let accepted = futures::poll!(std::pin::pin!(server.accept()));
         let std::task::Poll::Ready(Some(Ok((request, respond)))) = accepted else {
-            panic!("the request for {authority:?} is refused: {accepted:?}");
+            panic!("request for {authority:?} was rejected: {accepted:?}");
         };
         assert_eq!(request.uri().authority(), authority.as_ref());
         assert_eq!(request.uri().path(), path);
@@ -119,7 +119,7 @@ async fn check_received(connection: &[u8], sent: Vec<Sent>) {
     }
 }
 
-/// Scripts, and the connections that they make.
+/// Returns scripts and the raw connections they generate.
 pub fn seeds() -> Vec<Vec<u8>> {
     let both = |step: usize| {
         let script: Vec<u8> = (0..300).map(|at| (at * at * step / 7 + at) as u8).collect();

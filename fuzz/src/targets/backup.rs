@@ -1,8 +1,8 @@
-//! The objects of a backup, and the planning of a restore from their names.
+//! Fuzzes backup object decryption and restore planning.
 //!
 //! If the first byte is even, the rest is XORed onto an encrypted object, which must then be
-//! refused. Otherwise it describes the objects of a backup. Names are not authenticated, and may
-//! hold any numbers; contents are taken as if they had been decrypted.
+//! rejected. Otherwise it describes the objects of a backup. Object names are not authenticated and
+//! may hold any numbers; contents are treated as already decrypted.
 
 #[path = "../../../src/server/backup"]
 #[allow(dead_code, reason = "nothing is written or restored here")]
@@ -22,7 +22,7 @@ mod server {
     use crate::stand_in::backup::{Error, Target};
     use base::proto::care::BackupPiece;
 
-    /// Encrypts a piece, lets `change` at the object, and decrypts it.
+    /// Encrypts a log chunk, applies `change` to the ciphertext, and decrypts it.
     pub(super) fn reopen(
         piece: &BackupPiece,
         change: impl FnOnce(&mut Vec<u8>),
@@ -34,7 +34,7 @@ mod server {
         key.open("name", object.into()).ok()
     }
 
-    /// Reads what a leader and `orrery backup list` read of each line.
+    /// Reads each timeline as the leader and `orrery backup list` do.
     pub(super) async fn survey(target: &Target) -> Result<(), Error> {
         for cluster in Line::clusters(target).await? {
             for line in Line::all(target, cluster).await? {
@@ -53,7 +53,7 @@ use super::Script;
 use crate::{memory, stand_in::backup::Target};
 use base::proto::care::{BackupCheckpoint, BackupEntry, BackupPiece, Mark};
 
-/// Kinds of steps.
+/// Script opcodes.
 const CHECKPOINT: u8 = 0;
 const FOLDER: u8 = 1;
 const PIECE: u8 = 2;
@@ -105,7 +105,7 @@ fn planned(mut script: Script<'_>) {
     }
 }
 
-/// Small numbers, and those at the ends of the signed and the unsigned range.
+/// Returns a small number, or one near the limits of `i64` or `u64`.
 fn number(script: &mut Script<'_>) -> u64 {
     match script.byte() {
         small @ 0..240 => small.into(),
@@ -144,14 +144,14 @@ fn mark(index: u8) -> Mark {
     }
 }
 
-/// The two entries after an index.
+/// Returns a log chunk with the two entries after index `after`.
 fn piece(after: u8) -> BackupPiece {
     let entry = BackupEntry { term: 1, node: 1, kind: 0, payload: "put".into() };
     let marks = vec![mark(after + 1), mark(after + 2)];
     BackupPiece { after: Some(mark(after)), entries: vec![entry; 2], marks, ..Default::default() }
 }
 
-/// An intact object, and a backup of two lines with each kind of goal.
+/// Returns an intact object, and a two-timeline backup with each kind of restore target.
 pub fn seeds() -> Vec<Vec<u8>> {
     let step = |kind: u8, first: u8, last: u8, content: Vec<u8>| {
         [vec![kind, first, last, last, last, last, 50, content.len() as u8], content].concat()

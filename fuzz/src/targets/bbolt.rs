@@ -1,7 +1,7 @@
-//! bbolt files: etcd's database, and snapshots.
+//! Fuzzes the reader of bbolt files (etcd's database and snapshots).
 //!
-//! An input is patches of a valid file, each a page, an offset in it, and some bytes. If the first
-//! byte is odd, the checksums of the meta pages are corrected afterwards.
+//! The input is a list of patches to a valid file, each a page, an offset and some bytes. If the
+//! first byte is odd, the meta page checksums are recomputed afterwards.
 
 use std::{
     io::{Cursor, Write},
@@ -16,10 +16,10 @@ const PAGE_BYTES: usize = 4096;
 /// The bytes of a meta page that its checksum covers; the checksum follows them.
 const META: std::ops::Range<usize> = 16..72;
 
-/// Rows, and the bytes of each value: under a branch page, in overflow pages, and none.
+/// Name, row count and value size. Covers a branch page, overflow pages and an empty bucket.
 const BUCKETS: [(&str, u16, usize); 3] = [("key", 40, 200), ("large", 1, 5000), ("none", 0, 0)];
 
-static FILE: LazyLock<Vec<u8>> = LazyLock::new(|| valid_file().expect("it is written to memory"));
+static FILE: LazyLock<Vec<u8>> = LazyLock::new(|| valid_file().expect("in-memory write"));
 
 fn valid_file() -> std::io::Result<Vec<u8>> {
     let mut writer = Writer::new(Cursor::new(Vec::new()))?;
@@ -35,7 +35,7 @@ fn valid_file() -> std::io::Result<Vec<u8>> {
 
 pub fn run(input: &[u8]) {
     let bytes = patched(Script(input));
-    let mut file = tempfile::tempfile().expect("there is a temporary directory");
+    let mut file = tempfile::tempfile().expect("failed to create temp file");
     file.write_all(&bytes).expect("the file is writable");
     let rows = memory::bounded(16 * FILE.len(), || count_rows(&Database::open(file)?));
     if bytes == *FILE {
@@ -72,14 +72,14 @@ fn count_rows(database: &Database) -> Result<usize, Error> {
         let mut rows = database.bucket(&name)?.expect("the bucket was listed");
         let mut previous = Vec::new();
         while let Some((key, _)) = rows.next_row()? {
-            assert!(key > previous.as_slice(), "keys do not ascend");
+            assert!(key > previous.as_slice(), "keys out of order");
             (previous, count) = (key.to_vec(), count + 1);
         }
     }
     Ok(count)
 }
 
-/// Patches that change nothing, at the start of each page.
+/// Returns no-op patches at the start of each page.
 pub fn seeds() -> Vec<Vec<u8>> {
     let patch = |(number, page): (u8, &[u8])| {
         [0, 48].map(|at: u8| [&[1, number, at, 0, 63], &page[at.into()..][..63]].concat())

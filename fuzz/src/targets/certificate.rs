@@ -1,8 +1,7 @@
-//! What clients and members show before anybody knows who they are: certificates, and the way from
-//! them to an authority.
+//! Fuzzes certificate parsing and chain validation, which run on unauthenticated input.
 //!
-//! An input is certificates one after another: the one that is shown first, those that are sent
-//! along, and last the authority. All signatures are taken for good.
+//! The input is a sequence of certificates: the leaf, any intermediates, then the CA. All
+//! signatures are accepted.
 
 use std::{ops::ControlFlow, time::Duration};
 
@@ -16,7 +15,7 @@ use base::tls::{
     der, x509,
 };
 
-/// In 2030, when those of the seeds are valid.
+/// A time in 2030, when the seed certificates are valid.
 const NOW: Duration = Duration::from_secs(1_893_456_000);
 
 #[derive(Debug)]

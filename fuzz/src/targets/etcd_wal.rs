@@ -1,7 +1,7 @@
-//! etcd's write-ahead log, as adoption reads it.
+//! Fuzzes the etcd WAL reader used by `--adopt-etcd-data`.
 //!
-//! An input is the index after which entries are wanted, then steps that write the files. Records
-//! get correct checksums, so that the reader looks inside them; other steps add raw bytes.
+//! The input is the index to read after, then a script that writes the files. Records get valid
+//! checksums so that their contents are parsed; other opcodes add raw bytes.
 
 #[path = "../../../src/server/etcd_format"]
 #[allow(dead_code, reason = "only the entries are checked here")]
@@ -10,7 +10,7 @@ mod server {
 
     use std::path::{Path, PathBuf};
 
-    /// The variants of the server's error that the reader makes.
+    /// The variants of the server's error that the reader returns.
     #[derive(Debug)]
     enum Error {
         File { path: PathBuf, error: std::io::Error },
@@ -18,7 +18,7 @@ mod server {
         Gap { path: PathBuf, what: String },
     }
 
-    /// The indexes of the entries, and the commit index.
+    /// Returns the entry indexes and the commit index.
     pub(super) fn read(dir: &Path, after: u64) -> Option<(Vec<u64>, u64)> {
         let wal = wal::read(dir, after).ok()?;
         Some((wal.entries.iter().map(|entry| entry.index).collect(), wal.commit))
@@ -33,7 +33,7 @@ use super::Script;
 use crate::memory;
 use base::proto::etcddisk::{Entry, HardState, Record, Snapshot};
 
-/// Steps. Those from 1 to 5 write a record of that type.
+/// Script opcodes. 1 to 5 write a record of that type.
 const METADATA: u8 = 1;
 const ENTRY: u8 = 2;
 const STATE: u8 = 3;
@@ -46,13 +46,13 @@ const CUT: u8 = 9;
 
 const FILES_MAX: usize = 4;
 
-/// The reader's buffer, and the records of a short input.
+/// Covers the reader's buffer and the records of a short input.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 
 pub fn run(input: &[u8]) {
     let mut script = Script(input);
     let after = index(script.byte());
-    let dir = tempfile::tempdir().expect("there is a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create temp dir");
     for ((number, first), content) in files(script) {
         let path = dir.path().join(format!("{number:016x}-{first:016x}.wal"));
         fs::write(path, content).expect("the directory is writable");
@@ -67,12 +67,12 @@ pub fn run(input: &[u8]) {
     assert!(commit <= last, "a committed entry is missing");
 }
 
-/// Small numbers, and the largest ones.
+/// Maps a byte to a small index or one near `u64::MAX`.
 fn index(byte: u8) -> u64 {
     if byte < 250 { byte.into() } else { u64::MAX - u64::from(u8::MAX - byte) }
 }
 
-/// The numbers in the name of each file, and its content.
+/// Returns each file's `(sequence, first index)` and content.
 fn files(mut script: Script<'_>) -> Vec<((u64, u64), Vec<u8>)> {
     let (mut files, mut name, mut content, mut crc) = (Vec::new(), (0, 0), Vec::new(), 0);
     while !script.is_over() {
@@ -107,7 +107,7 @@ fn append(record: &[u8], file: &mut Vec<u8>) {
     file.resize(file.len() + padding, 0);
 }
 
-/// A log of two files in which a later leader has replaced an entry, with several endings.
+/// Returns a two-file WAL in which a later leader overwrote an entry, with several tails.
 pub fn seeds() -> Vec<Vec<u8>> {
     let step = |kind: u8, data: Vec<u8>| [vec![kind, data.len() as u8], data].concat();
     let entry = |term, index| {

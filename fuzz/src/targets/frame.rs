@@ -1,7 +1,6 @@
-//! What comes in on a connection between members: the handshake, then frames with messages.
+//! Fuzzes the peer protocol decoders: handshake, frames and messages.
 //!
-//! An input is the side of the connection, a limit and the size of the pieces in which the bytes
-//! come, then the bytes.
+//! The input is the connection side, a limit selector and a chunk size, followed by the bytes.
 
 use std::{
     io,
@@ -30,23 +29,23 @@ use base::{
 
 /// Values of the first byte of an input.
 pub(crate) mod side {
-    /// The bytes are frames only.
+    /// Frames only.
     pub(crate) const ESTABLISHED: u8 = 0;
-    /// They begin with a hello, as the dialled member gets it.
+    /// Starts with a hello, as received by the accepting member.
     pub(crate) const DIALLED: u8 = 1;
-    /// They begin with an answer to a hello.
+    /// Starts with a hello response.
     pub(crate) const DIALLING: u8 = 2;
 }
 
-/// Largest payload, so small that inputs go beyond it; else the real one.
+/// Alternative to the real payload limit, small enough for inputs to exceed.
 const PAYLOAD_BYTES_MAX: usize = 1024;
 
-/// Read buffers, what is decoded in them, and a little more.
+/// Fixed allowance for read buffers and decoded data, plus slack.
 const MEMORY_BYTES: usize = 512 << 10;
-/// An entry without payload has 29 bytes, and 64 in memory, which double while their list grows.
+/// An empty entry is 29 bytes encoded and 64 in memory, doubled while its `Vec` grows.
 const MEMORY_TIMES: usize = 16;
 
-/// Where the checksum of a hello's first bytes and of a frame stand, and the length of both.
+/// Sizes of the fixed headers of a hello and its response. Each ends with the body length.
 const HELLO_PREFIX_BYTES: usize = 12;
 const ANSWER_BYTES: usize = 21;
 
@@ -71,26 +70,26 @@ pub fn run(input: &[u8]) {
         side::DIALLED => {
             let whole = greet(bytes, usize::MAX, payload_bytes_max);
             let pieces = greet(bytes, piece_bytes, payload_bytes_max);
-            assert_eq!(pieces, whole, "how the bytes were cut makes a difference");
+            assert_eq!(pieces, whole, "result depends on chunking");
         }
         side::DIALLING => dial(bytes, piece_bytes, payload_bytes_max),
         _ => {
             let whole = receive(BytesMut::new(), bytes, usize::MAX, payload_bytes_max);
             let pieces = receive(BytesMut::new(), bytes, piece_bytes, payload_bytes_max);
-            assert_eq!(pieces, whole, "how the bytes were cut makes a difference");
+            assert_eq!(pieces, whole, "result depends on chunking");
             let (frames, _) = whole;
             let mut encoded = BytesMut::new();
             for Frame { group, kind, id, payload } in &frames {
                 frame::encode(&mut encoded, *group, *kind, *id, |out| out.extend(payload));
             }
-            assert!(bytes.starts_with(&encoded), "these frames were not sent");
+            assert!(bytes.starts_with(&encoded), "decoded frames are not in the input");
         }
     });
 }
 
 type Received = (Vec<Frame>, Option<frame::Error>);
 
-/// The dialled side: reads until it knows who dials, then frames.
+/// Accepting side: reads the hello, then frames.
 fn greet(bytes: &[u8], piece_bytes: usize, payload_bytes_max: usize) -> (Opening, Received) {
     let mut received = BytesMut::new();
     let mut read = 0;
@@ -115,15 +114,15 @@ fn greet(bytes: &[u8], piece_bytes: usize, payload_bytes_max: usize) -> (Opening
     }
 }
 
-/// The dialling side: says hello, reads the answer, then frames.
+/// Dialling side: sends the hello, reads the response, then frames.
 fn dial(bytes: &[u8], piece_bytes: usize, payload_bytes_max: usize) {
     let (answer, rest) = answer(bytes, piece_bytes);
     let (whole, _) = self::answer(bytes, usize::MAX);
-    assert_eq!(answer.as_ref().ok(), whole.as_ref().ok(), "how the bytes were cut matters");
+    assert_eq!(answer.as_ref().ok(), whole.as_ref().ok(), "result depends on chunking");
     let Ok(answer) = answer else { return };
     let (again, _) = self::answer(&answer.encode(), usize::MAX);
-    let again = again.expect("an answer that was encoded here");
-    // A text that was no text may have become longer, and is cut then.
+    let again = again.expect("re-encoded response must decode");
+    // Lossy UTF-8 decoding can lengthen the message, which is then truncated.
     match (&answer.verdict, &again.verdict) {
         (Err(Refusal::Other(long)), Err(Refusal::Other(cut))) => assert!(long.starts_with(cut)),
         (verdict, again) => assert_eq!(again, verdict),
@@ -137,13 +136,13 @@ fn answer(bytes: &[u8], piece_bytes: usize) -> (io::Result<Answer>, Vec<u8>) {
     let mut rest = Vec::new();
     let answer = block_on(async {
         let answer = handshake::introduce(&mut stream, &HELLO).await;
-        stream.read_to_end(&mut rest).await.expect("reading from memory works");
+        stream.read_to_end(&mut rest).await.expect("in-memory read");
         answer
     });
     (answer, rest)
 }
 
-/// Reads frames as an established connection does: those before the end or the first error.
+/// Decodes frames until the end of input or the first error.
 fn receive(
     received: BytesMut,
     bytes: &[u8],
@@ -165,14 +164,14 @@ fn receive(
                 None => return (frames, None),
             },
             Err(error) => {
-                assert_eq!(decoder.decode(), Err(error.clone()), "an error stays");
+                assert_eq!(decoder.decode(), Err(error.clone()), "errors must be sticky");
                 return (frames, Some(error));
             }
         }
     }
 }
 
-/// The message in a frame; it has one encoding only.
+/// Checks that the frame's message has a canonical encoding.
 fn look_into(frame: &Frame) {
     let Ok(message) = Message::decode(frame.kind, frame.payload.clone()) else { return };
     assert_eq!(message.kind(), frame.kind);
@@ -198,7 +197,7 @@ fn decode<M: prost::Message + Default + PartialEq>(bytes: Bytes) {
     }
 }
 
-/// Delivers bytes a few at a time.
+/// Reader that yields at most `chunk_size` bytes per read.
 struct Pieces {
     bytes: Vec<u8>,
     read: usize,
@@ -219,8 +218,8 @@ impl AsyncRead for Pieces {
     }
 }
 
-/// Makes most inputs right again after a mutation: lengths within bounds, checksums that fit. What
-/// is behind a checksum would hardly ever be reached otherwise.
+/// Repairs the lengths and checksums of most mutated inputs. Otherwise the code behind a checksum
+/// would almost never be reached.
 pub fn seal(input: &mut [u8], seed: u32) {
     let Some((settings, mut bytes)) = input.split_at_mut_checked(3) else { return };
     if seed.is_multiple_of(4) {
@@ -257,7 +256,7 @@ fn put_magic_and_crc(bytes: &mut [u8], end: usize) -> Option<usize> {
     Some(end + 4)
 }
 
-/// The length of the frame, which ends with the input if it was longer.
+/// Repairs one frame, clamping it to the input, and returns its length.
 fn seal_frame(bytes: &mut [u8], seed: u32) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk_mut::<HEADER_BYTES>()?;
     let mut length = u32::from_le_bytes(header[..4].try_into().ok()?) as usize;

@@ -1,7 +1,7 @@
-//! Request bodies of the JSON gateway.
+//! Fuzzes request body parsing in the JSON gateway.
 //!
-//! An input is a method, a size of pieces, and a body. What is accepted must survive being written
-//! and read again, and a stream must give the same requests however it is split.
+//! The input is a method, a chunk size and a body. Accepted bodies must round-trip, and a stream
+//! must yield the same requests however it is chunked.
 
 #[path = "../../../src/server/http/gateway"]
 #[allow(dead_code, reason = "no limit is applied here")]
@@ -18,7 +18,7 @@ mod server {
         serde_json::to_vec(&json::Json::of(kind, message.into())?).ok()
     }
 
-    /// The requests of a stream up to the first malformed one, where the gateway stops reading.
+    /// Parses a stream up to the first malformed request, where the gateway stops reading.
     pub(super) fn stream(kind: &MessageDescriptor, body: &[u8], size: usize) -> Vec<Vec<u8>> {
         let (mut objects, mut requests) = (json::Objects::default(), Vec::new());
         for piece in body.chunks(size) {
@@ -40,16 +40,16 @@ use self::server::{read, stream, write};
 use crate::memory;
 use base::proto::CLIENT_API;
 
-/// The request of each method.
+/// Request type of each method.
 static KINDS: LazyLock<Vec<MessageDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(CLIENT_API).expect("the build has made it");
+    let pool = DescriptorPool::decode(CLIENT_API).expect("generated descriptor is valid");
     let inputs = |service: prost_reflect::ServiceDescriptor| {
         service.methods().map(|method| method.input()).collect::<Vec<_>>()
     };
     pool.services().flat_map(inputs).collect()
 });
 
-/// A message of two bytes, `{}`, is a map of fields in memory.
+/// Large because the 2-byte message `{}` allocates a field map.
 const MEMORY_PER_BYTE: usize = 1024;
 
 pub fn run(input: &[u8]) {
@@ -57,7 +57,7 @@ pub fn run(input: &[u8]) {
     let kind = &KINDS[usize::from(*method) % KINDS.len()];
     memory::bounded(MEMORY_PER_BYTE * body.len() + (64 << 10), || {
         if let Some(message) = read(kind, body) {
-            let written = write(kind, message).expect("what was read is a message");
+            let written = write(kind, message).expect("parsed message must serialize");
             let again = read(kind, &written).and_then(|message| write(kind, message));
             assert_eq!(again, Some(written));
         }
@@ -65,7 +65,7 @@ pub fn run(input: &[u8]) {
     });
 }
 
-/// For each method, a body that names each field; and full requests of some.
+/// Returns a body naming every field for each method, and populated requests for some.
 pub fn seeds() -> Vec<Vec<u8>> {
     let range = r#"{"key":"YQ==","rangeEnd":"_-8","limit":"2","sort_order":"DESCEND"}"#;
     let txn = format!(

@@ -1,10 +1,10 @@
-//! JSON Web Tokens, and the files of their keys.
+//! Fuzzes JWT verification and key file loading.
 //!
-//! The first byte chooses what the rest is: an edit of a valid token, which must invalidate it;
-//! the header and the claims of a correctly signed token; or a key in DER.
+//! The first byte selects the meaning of the rest: an edit to a valid token, which must invalidate
+//! it; the header and claims of a correctly signed token; or a DER key.
 
 #[path = "../../../src/server/node/auth"]
-#[allow(dead_code, reason = "errors are not explained here")]
+#[allow(dead_code, reason = "error details are unused here")]
 mod server {
     pub(super) mod jwt;
 
@@ -36,7 +36,7 @@ use self::server::{
 const USER: &str = "user";
 const AUTH_REVISION: u64 = 7;
 
-/// A signing method and a file of `tests/fixtures/token`.
+/// Signing methods with their key files in `tests/fixtures/token`.
 const KEYS: [(&str, &str); 11] = [
     ("HS256", "ec.key"),
     ("RS256", "rsa.key"),
@@ -51,11 +51,11 @@ const KEYS: [(&str, &str); 11] = [
     ("EdDSA", "ed25519.pub"),
 ];
 
-/// The first five of them, each with a token that it has signed.
+/// The first 5 of `KEYS`, each with a token it signed.
 static SIGNED: LazyLock<Vec<(Jwt, String)>> = LazyLock::new(|| {
     let signed = |(method, file): &(&str, &str)| {
         let key = load(method, &fixture(file)).expect("the fixture is a key");
-        let token = sign(&key).expect("it is a private key");
+        let token = sign(&key).expect("not a private key");
         (key, token)
     };
     KEYS[..5].iter().map(signed).collect()
@@ -92,17 +92,17 @@ fn signed(header: &[u8], claims: &[u8]) {
     let Some((user, revision)) = verify(&SIGNED[0].0, &format!("{text}.{signature}")) else {
         return;
     };
-    let object = |json| serde_json::from_slice::<Map<_, Value>>(json).expect("it was accepted");
+    let object = |json| serde_json::from_slice::<Map<_, Value>>(json).expect("invalid JSON");
     let (header, claims) = (object(header), object(claims));
     assert_eq!(header["alg"], "HS256");
     assert_eq!(claims["username"], user);
     assert_eq!(claims["revision"].as_f64().map(f64::trunc), Some(revision as f64));
-    assert!(claims.get("exp").is_none_or(|ends| ends.as_f64() > Some(before)), "it has expired");
+    assert!(claims.get("exp").is_none_or(|ends| ends.as_f64() > Some(before)), "token expired");
 }
 
-/// A key that loads verifies what it signs.
+/// Checks that any key that loads can verify its own tokens.
 fn key_file((method, name): (&str, &str), der: &[u8]) {
-    let dir = tempfile::tempdir().expect("there is a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create temp dir");
     let path = dir.path().join(name);
     let content = pem::encode(&pem::Pem::new(original(name).tag(), der));
     fs::write(&path, content).expect("the directory is writable");
@@ -128,13 +128,13 @@ fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/token").join(name)
 }
 
-/// The last block of a fixture; parameters may come before a key.
+/// Returns the last PEM block of a fixture, skipping any leading parameters.
 fn original(name: &str) -> pem::Pem {
     let blocks = pem::parse_many(fs::read(fixture(name)).expect("the fixture exists"));
     blocks.ok().and_then(|mut blocks| blocks.pop()).expect("the fixture is PEM")
 }
 
-/// An edit of each token, valid claims, and each key.
+/// Returns an edit of each token, valid claims, and each key.
 pub fn seeds() -> Vec<Vec<u8>> {
     let header = br#"{"alg":"HS256","typ":"JWT"}"#;
     let claims = br#"{"username":"u","revision":7.0,"exp":9999999999,"nbf":1e3}"#;

@@ -1,6 +1,6 @@
-//! A log that was written properly, then damaged, then opened.
+//! Fuzzes Raft log recovery: writes a valid log, corrupts it, and reopens it.
 //!
-//! An input is a script: the steps of the writing, a step that ends it, the steps of the damage.
+//! The input is a script of write steps, an end marker, then corruption steps.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -13,7 +13,7 @@ use base::{
     types::{LogId, Vote},
 };
 
-/// Steps of the writing, by the first byte of each. Any other byte appends as well.
+/// Opcodes of write steps. Unknown opcodes append.
 pub(crate) mod write {
     pub(crate) const APPEND: u8 = 0;
     pub(crate) const TRUNCATE: u8 = 1;
@@ -23,28 +23,28 @@ pub(crate) mod write {
     pub(crate) const FLUSH: u8 = 5;
     /// Closes the log and opens it again.
     pub(crate) const REOPEN: u8 = 6;
-    /// Keeps a copy of the files, which the damage can bring back.
+    /// Saves a copy of the files for corruption steps to restore from.
     pub(crate) const COPY: u8 = 7;
     pub(crate) const END: u8 = 8;
 }
 
-/// Steps of the damage, by the first byte of each. Any other byte flips a bit as well.
+/// Opcodes of corruption steps. Unknown opcodes flip a bit.
 pub(crate) mod damage {
     pub(crate) const FLIP: u8 = 0;
     pub(crate) const CUT: u8 = 1;
     pub(crate) const ZERO: u8 = 2;
     pub(crate) const SPLICE: u8 = 3;
-    /// A file as it was when it was copied.
+    /// Restores a file from the saved copy.
     pub(crate) const ROLL_BACK: u8 = 4;
     pub(crate) const REMOVE: u8 = 5;
-    /// A file under the next name as well.
+    /// Copies a file to the next sequence number.
     pub(crate) const DUPLICATE: u8 = 6;
     pub(crate) const LOSE_POWER: u8 = 7;
 }
 
-/// No script needs more, and each takes time.
+/// Bounds the run time. No scenario needs more steps.
 const STEPS_MAX: usize = 64;
-/// A few segments.
+/// Large enough for a script to fill several segments.
 const ENTRY_BYTES_MAX: usize = 2048;
 
 pub fn run(input: &[u8]) {
@@ -58,8 +58,8 @@ pub fn run(input: &[u8]) {
     bench.flush();
     let Bench { files, copy, written, log, pool, .. } = bench;
     let before = (log.state(), all(&log));
-    drop((pool, log)); // killed: the newest mark is not synced
-    // What is behind the newest mark is not looked at any more, so a loss of power changes nothing.
+    drop((pool, log)); // simulates a kill: the last mark is not synced
+    // Recovery ignores data after the last mark, so a power loss changes nothing.
     let mut kinds = Vec::new();
     for _ in 0..STEPS_MAX {
         if script.is_over() {
@@ -69,51 +69,51 @@ pub fn run(input: &[u8]) {
     }
     let Ok((log, writer)) = Log::open(Arc::new(files.clone()), options()) else {
         let refused = kinds.iter().any(|kind| *kind != damage::LOSE_POWER);
-        assert!(refused, "a log that nothing happened to does not open");
+        assert!(refused, "failed to open an intact log");
         return;
     };
     let (state, found) = (log.state(), all(&log));
-    // One flipped bit of what was acknowledged is noticed, and any other harmless.
+    // A single bit flip must be detected in acknowledged data, and harmless elsewhere.
     if matches!(kinds[..], [] | [damage::FLIP] | [damage::LOSE_POWER]) {
         assert_eq!((durable(state), &found), (durable(before.0), &before.1));
     }
     for pair in found.windows(2) {
-        assert_eq!(pair[0].id.index + 1, pair[1].id.index, "there is a gap");
+        assert_eq!(pair[0].id.index + 1, pair[1].id.index, "gap in log");
     }
     for entry in &found {
-        assert_eq!(written.get(&entry.id), Some(entry), "nobody wrote this");
+        assert_eq!(written.get(&entry.id), Some(entry), "entry was never written");
     }
     let last = found.last().map(|entry| entry.id);
     assert_eq!(state.last, last.or(state.purged));
     goes_on(&files, log, writer, found);
 }
 
-/// Appends one more entry and opens the log once more.
+/// Checks that the recovered log accepts an append and reopens.
 fn goes_on(files: &FaultyFiles, log: Log, writer: base::log::Writer, mut found: Vec<Entry>) {
     let index = log.state().last.map_or(0, |last| last.index + 1);
     let id = LogId { term: u64::MAX, node: 1, index };
     found.push(Entry { id, kind: EntryKind::Blank, payload: Bytes::new() });
-    log.append(found[found.len() - 1..].to_vec(), Box::new(|flushed| flushed.expect("it works")));
+    log.append(found[found.len() - 1..].to_vec(), Box::new(|flushed| flushed.expect("flush")));
     let state = log.state();
     drop(log);
     futures::executor::block_on(writer.run());
-    let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("it has been opened");
+    let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("failed to reopen");
     assert_eq!(all(&log), found);
     assert_eq!(durable(log.state()), durable(state));
     drop(writer);
 }
 
 fn all(log: &Log) -> Vec<Entry> {
-    log.entries(0..u64::MAX, usize::MAX).expect("what was checked on opening is good")
+    log.entries(0..u64::MAX, usize::MAX).expect("entries were verified on open")
 }
 
-/// Without what is committed: that is written with the next batch only, and may be noted with more
-/// than damage has left.
+/// Clears the commit index, which is persisted only with the next batch and may point past the
+/// entries that survived corruption.
 fn durable(state: State) -> State {
     State { committed: None, ..state }
 }
 
-/// A log in memory, and all that was ever appended to it.
+/// An in-memory log and every entry ever appended to it.
 struct Bench {
     files: FaultyFiles,
     copy: FaultyFiles,
@@ -130,7 +130,7 @@ impl Bench {
         Bench { copy: files.copy(), files, written: BTreeMap::new(), log, pool, term: 0 }
     }
 
-    /// Takes one step; `false` when that was the last.
+    /// Executes one write step. Returns `false` at the end marker.
     fn write(&mut self, script: &mut Script<'_>) -> bool {
         let step = script.byte();
         let last = self.log.state().last;
@@ -148,7 +148,7 @@ impl Bench {
             }
             write::VOTE => {
                 let vote = Vote { term: self.term, node: 2, committed: script.byte() & 1 == 1 };
-                // It is queued with the first poll; waiting for it would need the writer.
+                // The first poll enqueues the vote. Awaiting it would require running the writer.
                 let log = self.log.clone();
                 assert!(Box::pin(log.save_vote(vote)).now_or_never().is_none());
             }
@@ -171,7 +171,7 @@ impl Bench {
         true
     }
 
-    /// Appends entries; now and then in place of the newest ones.
+    /// Appends entries, sometimes overwriting the tail.
     fn append(&mut self, last: Option<LogId>, script: &mut Script<'_>) {
         let form = script.byte();
         let size = script.number() % ENTRY_BYTES_MAX;
@@ -183,20 +183,20 @@ impl Bench {
             .map(|index| Entry {
                 id: LogId { term: self.term, node: 1, index },
                 kind: if form & 4 == 0 { EntryKind::Command } else { EntryKind::Membership },
-                // Payloads may look like anything, such as what stands around them.
+                // Vary payload bytes so that they can resemble the surrounding framing.
                 payload: vec![(self.term ^ index) as u8 & form; size].into(),
             })
             .collect();
         self.written.extend(entries.iter().map(|entry| (entry.id, entry.clone())));
-        self.log.append(entries, Box::new(|_| ())); // refused when it would replace what is purged
+        self.log.append(entries, Box::new(|_| ())); // rejected if it overwrites purged entries
     }
 
-    /// Whether the entries from here on may still be replaced.
+    /// Returns whether entries from `index` on may still be overwritten.
     fn is_uncommitted(&self, index: u64) -> bool {
         self.log.state().committed.is_none_or(|committed| committed.index < index)
     }
 
-    /// An entry that many before the newest; `None` for all of them.
+    /// Returns the ID of the entry `count` before the last, or `None` if the log is shorter.
     fn back(&self, count: u8) -> Option<LogId> {
         let entries = all(&self.log);
         let at = entries.len().checked_sub(usize::from(count & 0x3f) + 1)?;
@@ -209,13 +209,13 @@ impl Bench {
 }
 
 fn open(files: &FaultyFiles) -> (Log, LocalPool) {
-    let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("it is undamaged");
+    let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("log is intact");
     let pool = LocalPool::new();
-    pool.spawner().spawn_local(writer.run()).expect("the pool is there");
+    pool.spawner().spawn_local(writer.run()).expect("failed to spawn");
     (log, pool)
 }
 
-/// Takes one step and says which kind it was.
+/// Executes one corruption step and returns its opcode.
 fn harm(script: &mut Script<'_>, files: &FaultyFiles, copy: &FaultyFiles) -> u8 {
     let kind = script.byte() % 8;
     if kind == damage::LOSE_POWER {
@@ -226,7 +226,7 @@ fn harm(script: &mut Script<'_>, files: &FaultyFiles, copy: &FaultyFiles) -> u8 
     let which = usize::from(script.byte());
     let Some(name) = names.get(which % names.len().max(1)) else { return kind };
     let path = options().dir.join(name);
-    let mut content = files.content(&path).expect("it was listed");
+    let mut content = files.content(&path).expect("file exists");
     let at = script.number() % (content.len() + 1);
     match kind {
         damage::CUT => content.truncate(at),
@@ -240,7 +240,7 @@ fn harm(script: &mut Script<'_>, files: &FaultyFiles, copy: &FaultyFiles) -> u8 
             content = earlier;
         }
         damage::REMOVE => {
-            files.remove(&path).expect("it was listed");
+            files.remove(&path).expect("file exists");
             return kind;
         }
         damage::DUPLICATE => {
@@ -259,12 +259,12 @@ fn harm(script: &mut Script<'_>, files: &FaultyFiles, copy: &FaultyFiles) -> u8 
     kind
 }
 
-/// Puts a part of another file in the place of what is there.
+/// Overwrites part of `content` with bytes from another file.
 fn splice(content: &mut [u8], at: usize, script: &mut Script<'_>, from: &FaultyFiles) {
     let names = from.list(&options().dir).expect("the files are in memory");
     let Some(name) = names.get(usize::from(script.byte()) % names.len().max(1)) else { return };
     let path: PathBuf = options().dir.join(name);
-    let other = from.content(&path).expect("it was listed");
+    let other = from.content(&path).expect("file exists");
     let start = script.number() % (other.len() + 1);
     let count = script.number().min(other.len() - start).min(content.len() - at);
     content[at..at + count].copy_from_slice(&other[start..start + count]);

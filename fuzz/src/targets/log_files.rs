@@ -1,7 +1,7 @@
-//! A folder with any files in it, opened as a log.
+//! Fuzzes opening a Raft log directory with arbitrary file contents.
 //!
-//! An input is what there is besides one segment, and the length of the first segment's file in
-//! words of eight bytes; then the first file, then the second.
+//! The input is a flags byte and the length of the first segment in 8-byte words, followed by the
+//! first and second segment files.
 
 use std::{
     path::{Path, PathBuf},
@@ -23,27 +23,27 @@ use base::{
     types::LogId,
 };
 
-/// In the first byte of an input.
+/// Flags in the first input byte.
 pub(crate) mod form {
-    /// The first file is no longer than what is given of it; else zeros follow.
+    /// Do not zero-pad the first file to the segment size.
     pub(crate) const FIRST_CUT: u8 = 1;
-    /// The same for the second.
+    /// Do not zero-pad the second file.
     pub(crate) const SECOND_CUT: u8 = 2;
-    /// A number is missing between the two.
+    /// Skip a sequence number between the two files.
     pub(crate) const GAP: u8 = 4;
-    /// There is a spare file, which has been the first segment before.
+    /// Add a spare file recycled from the first segment.
     pub(crate) const SPARE: u8 = 8;
 }
 
-/// Bytes of an input before the files.
+/// Length of the input prefix before the file contents.
 const SETTINGS_BYTES: usize = 3;
 
 pub(crate) const SEGMENT_BYTES: u64 = 4096;
 
-/// A window of the recovery, new segments, and a little more.
+/// Fixed allowance for the recovery window and new segments, plus slack.
 const MEMORY_BYTES: usize = 4 << 20;
-/// An entry without payload has 29 bytes, and 64 in memory, in lists that double while they grow;
-/// and everything is written again, which the files in memory keep.
+/// An empty entry is 29 bytes encoded and 64 in memory, doubled while its `Vec` grows. Everything
+/// is also rewritten to the in-memory files.
 const MEMORY_TIMES: usize = 32;
 
 pub(crate) fn options() -> Options {
@@ -72,7 +72,7 @@ pub fn run(input: &[u8]) {
     }
     if form & form::SPARE != 0 {
         let content = files.content(&Path::new("/log").join(segment::file_name(1)));
-        files.set_content(&options().dir.join("spare-0"), content.expect("it was put there"));
+        files.set_content(&options().dir.join("spare-0"), content.expect("file exists"));
     }
     let bytes_max = MEMORY_BYTES + MEMORY_TIMES * (input.len() + SEGMENT_BYTES as usize);
     memory::bounded(bytes_max, || open(&files, &verified, all_sound));
@@ -82,11 +82,11 @@ fn open(files: &FaultyFiles, verified: &[Entry], is_sound: bool) {
     let Ok((log, writer)) = Log::open(Arc::new(files.clone()), options()) else { return };
     let found = match log.entries(0..u64::MAX, usize::MAX) {
         Ok(found) => found,
-        Err(error) if is_sound => panic!("what was checked on opening is not there: {error}"),
+        Err(error) if is_sound => panic!("failed to read entries verified on open: {error}"),
         Err(_) => return,
     };
     for pair in found.windows(2) {
-        assert_eq!(pair[0].id.index + 1, pair[1].id.index, "there is a gap");
+        assert_eq!(pair[0].id.index + 1, pair[1].id.index, "gap in log");
     }
     for entry in &found {
         assert!(verified.contains(entry), "no record holds {entry:?}");
@@ -94,31 +94,31 @@ fn open(files: &FaultyFiles, verified: &[Entry], is_sound: bool) {
     goes_on(files, log, writer, found, is_sound);
 }
 
-/// One more entry can be appended, and what was found counts as written.
+/// Checks that the recovered log accepts an append and keeps its entries across a reopen.
 fn goes_on(files: &FaultyFiles, log: Log, writer: Writer, found: Vec<Entry>, is_sound: bool) {
     let index = log.state().last.map_or(0, |last| last.index.saturating_add(1));
     let id = LogId { term: u64::MAX, node: 1, index };
     let entry = Entry { id, kind: EntryKind::Blank, payload: Bytes::new() };
-    log.append(vec![entry.clone()], Box::new(|_| ())); // refused when there is no next index
+    log.append(vec![entry.clone()], Box::new(|_| ())); // rejected if the index would overflow
     let state = log.state();
     drop(log);
     block_on(writer.run());
 
-    let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("it has been opened");
-    // What was committed may be noted with more than there is; it grows with the log then.
+    let (log, writer) = Log::open(Arc::new(files.clone()), options()).expect("failed to reopen");
+    // The stored commit index may exceed the log. It is clamped, so it grows with the log.
     assert_eq!(State { committed: state.committed, ..log.state() }, state);
     if is_sound {
         let mut expected = found;
         if state.last == Some(id) {
             expected.push(entry);
         }
-        assert_eq!(log.entries(0..u64::MAX, usize::MAX).expect("it has been read"), expected);
+        assert_eq!(log.entries(0..u64::MAX, usize::MAX).expect("failed to read"), expected);
     }
     drop((log, writer));
 }
 
-/// Whether a header says what a log can be. The checksum of one that does not is right by
-/// construction here, and by chance of one in four billion elsewhere.
+/// Returns whether the header describes a possible log state. An impossible header has a valid
+/// checksum here by construction; in production the odds are 1 in 4 billion.
 fn is_sound(content: &[u8]) -> bool {
     let Ok(Header { outline, .. }) = Header::decode(content) else { return true };
     let State { purged, last, .. } = outline.state;
@@ -126,7 +126,7 @@ fn is_sound(content: &[u8]) -> bool {
     after(purged) <= after(last) && after(purged) <= outline.first
 }
 
-/// All entries in records whose checksums fit, from the beginning of a segment on.
+/// Returns the entries of a segment up to the first record with a bad checksum.
 fn entries_in(content: &[u8]) -> Vec<Entry> {
     let Ok(header) = Header::decode(content) else { return Vec::new() };
     let (bytes, mut at) = (Bytes::copy_from_slice(content), header.start());
@@ -137,7 +137,7 @@ fn entries_in(content: &[u8]) -> Vec<Entry> {
         if record[12] == 0 || stored != checksum(&record, at.chain) {
             break;
         }
-        let frame = record::frame(&record, at.chain).expect("its checksum fits");
+        let frame = record::frame(&record, at.chain).expect("checksum is valid");
         if let Ok(Record::Entries(more)) = frame.decode() {
             entries.extend(more);
         }
@@ -146,7 +146,7 @@ fn entries_in(content: &[u8]) -> Vec<Entry> {
     entries
 }
 
-/// Size of the record at this place, if all of it is there.
+/// Returns the size of the record at `pos`, if it is complete.
 fn size_at(bytes: &[u8], at: usize) -> Option<usize> {
     let header = bytes.get(at..at + RECORD_HEADER_BYTES)?;
     let length = u32::from_le_bytes(header[..4].try_into().ok()?) as usize;
@@ -158,8 +158,8 @@ fn checksum(record: &[u8], chain: u32) -> u32 {
     crc32c_append(crc32c_append(chain, &record[..4]), &record[8..])
 }
 
-/// Makes most inputs right again after a mutation: what is behind a checksum would hardly ever be
-/// reached otherwise.
+/// Repairs the checksums of most mutated inputs. Otherwise the code behind a checksum would almost
+/// never be reached.
 pub fn seal(input: &mut [u8], seed: u32) {
     let Some((settings, files)) = input.split_at_mut_checked(SETTINGS_BYTES) else { return };
     if seed.is_multiple_of(4) {
@@ -176,7 +176,7 @@ pub fn seal(input: &mut [u8], seed: u32) {
     seal_segment(two, seed);
 }
 
-/// Where the records end, and the chain there.
+/// Repairs a segment's checksums. Returns the end offset and the final chained checksum.
 fn seal_segment(segment: &mut [u8], seed: u32) -> Option<(usize, u32)> {
     let (header, _) = segment.split_first_chunk_mut::<HEADER_BYTES>()?;
     let salt: [u8; 8] = header[24..32].try_into().expect("eight bytes");
@@ -186,7 +186,7 @@ fn seal_segment(segment: &mut [u8], seed: u32) -> Option<(usize, u32)> {
     let mut at = HEADER_BYTES;
     while let Some(size) = size_at(segment, at) {
         let record = &mut segment[at..at + size];
-        // Where zeros begin, nothing has been written; and some chains stay broken.
+        // Zeros mark the end of written data. Some chains are deliberately left broken.
         if record[12] == 0 || seed as usize % 97 == at / 8 % 97 {
             break;
         }

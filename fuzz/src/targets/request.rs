@@ -1,7 +1,7 @@
-//! Requests as a client sends them, through the gate and the decoder to the checks.
+//! Fuzzes client requests through gRPC admission, decoding and validation.
 //!
-//! An input is the method, the settings and the size of the chunks, then the body of the call. It
-//! is sent twice: the long way, and offered to the short one first.
+//! The input is the method, flags and chunk size, followed by the request body. Each request is
+//! sent twice: through the router, then trying the fast path first.
 
 mod checked;
 
@@ -63,17 +63,16 @@ use base::{
     types::MemberId,
 };
 
-/// In the second byte of an input: what follows is one message, not a body.
+/// Flag in the second input byte: the rest is one unframed message, not a raw body.
 pub(crate) const ONE_MESSAGE: u8 = 0x80;
 
-/// What the gate and one decoded message may take whatever the input is.
+/// Fixed allowance for the middleware and one decoded message.
 const MEMORY_BYTES: usize = 256 << 10;
-/// What a byte of a message may take: an empty string has two of them, and 24 in memory, which
-/// double while their list grows.
+/// An empty string is 2 bytes encoded and 24 in memory, doubled while its `Vec` grows.
 const MEMORY_TIMES: usize = 64;
-/// What an operation of a transaction may take in memory, in the same way.
+/// Allowance per txn operation, including `Vec` growth.
 const OPERATION_BYTES: usize = 1024;
-/// What the gate lets through, as a multiple of `max-txn-ops`.
+/// Maximum number of operations admitted, as a multiple of `max-txn-ops`.
 const TIMES_MAX_TXN_OPS: usize = 128;
 
 type Outcome = Result<(), Status>;
@@ -92,7 +91,7 @@ pub fn run(input: &[u8]) {
             [&[0], &length.to_be_bytes()[..], script.0].concat()
         }
     };
-    // tonic makes room for a message when it knows the length.
+    // tonic preallocates a message once it has read the length.
     let bytes_max = MEMORY_BYTES
         + settings.message_bytes_max()
         + MEMORY_TIMES * input.len()
@@ -121,7 +120,7 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
             .uri(path)
             .header(header::CONTENT_TYPE, "application/grpc")
             .body(Body::from_stream(stream::iter(chunks.clone().collect::<Vec<_>>())))
-            .expect("the request is a proper one")
+            .expect("request is valid")
     };
     let service = service_fn(move |request| async move {
         let outcome = serve(request, settings).await;
@@ -139,7 +138,7 @@ fn call(path: &str, body: &[u8], chunk_bytes: usize, settings: Settings) {
     }
 }
 
-/// What the services of the server do with a request until they ask the node.
+/// Mirrors the server's request handling up to the call into the node.
 async fn serve(request: Request, settings: Settings) -> Outcome {
     let path = request.uri().path().to_owned();
     let call = Call { body: request.into_body(), settings };
@@ -195,7 +194,7 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
         "/v3electionpb.Election/Leader" | "/v3electionpb.Election/Observe" => {
             call.plain::<LeaderRequest>().await
         }
-        // A library's; it has a message of one string.
+        // Implemented by a library; the request is a single string.
         path if path.starts_with("/grpc.health.v1.Health/") => call.plain::<StatusRequest>().await,
         path if path.starts_with("/etcdserverpb.Auth/") => {
             serve_auth(path.trim_start_matches("/etcdserverpb.Auth/"), call).await
@@ -204,7 +203,7 @@ async fn serve(request: Request, settings: Settings) -> Outcome {
     }
 }
 
-/// The services that etcd lacks. What is asked for is checked by the node.
+/// Orrery-specific services. Their requests are validated by the node.
 async fn serve_own(path: &str, call: Call) -> Outcome {
     match path.trim_start_matches("/orrery.").split_once('/').unwrap_or_default() {
         ("Regions", method) => serve_regions(method, call).await,
@@ -218,11 +217,11 @@ async fn serve_own(path: &str, call: Call) -> Outcome {
         ("Care", "Resolve") => call.plain::<ResolveRequest>().await,
         ("Care", "Moment") => call.plain::<MomentRequest>().await,
         ("Care", "History") => call.plain::<HistoryRequest>().await,
-        _ => panic!("the server decodes requests to {path}, and no target does"),
+        _ => panic!("no fuzz coverage for {path}"),
     }
 }
 
-/// Where the leader is to be. What is asked for is checked by the node alone.
+/// Region service. Its requests are validated only by the node.
 async fn serve_regions(method: &str, call: Call) -> Outcome {
     match method {
         "Show" => call.plain::<RegionsShowRequest>().await,
@@ -232,11 +231,11 @@ async fn serve_regions(method: &str, call: Call) -> Outcome {
         "Online" => call.plain::<RegionsOnlineRequest>().await,
         "Configure" => call.plain::<RegionsConfigureRequest>().await,
         "ForceRecover" => call.plain::<RegionsForceRecoverRequest>().await,
-        method => panic!("the server decodes requests to Regions/{method}, and no target does"),
+        method => panic!("no fuzz coverage for Regions/{method}"),
     }
 }
 
-/// Users and roles. What they ask for is checked by the node alone.
+/// Auth service. Its requests are validated only by the node.
 async fn serve_auth(method: &str, call: Call) -> Outcome {
     match method {
         "AuthEnable" => call.plain::<etcdserverpb::AuthEnableRequest>().await,
@@ -258,11 +257,11 @@ async fn serve_auth(method: &str, call: Call) -> Outcome {
         "RoleRevokePermission" => {
             call.plain::<etcdserverpb::AuthRoleRevokePermissionRequest>().await
         }
-        method => panic!("the server decodes requests to Auth/{method}, and no target does"),
+        method => panic!("no fuzz coverage for Auth/{method}"),
     }
 }
 
-/// Comparisons and operations of a transaction and of those within it.
+/// Counts the comparisons and operations of a txn, including nested txns.
 fn operations(txn: &TxnRequest) -> usize {
     let of_operation = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestTxn(txn)) => 1 + operations(txn),
@@ -278,7 +277,7 @@ struct Call {
 }
 
 impl Call {
-    /// Reads a request as tonic does for a method that takes one, then checks it.
+    /// Decodes a unary request as tonic does, then validates it.
     async fn unary<M, R>(self, check: impl FnOnce(&M, &Settings) -> R) -> Outcome
     where
         M: Message + Default + PartialEq + 'static,
@@ -286,10 +285,10 @@ impl Call {
         let settings = self.settings;
         let mut stream = self.messages::<M>();
         let Some(message) = stream.message().await? else { return Ok(()) };
-        // Reads the rest of the stream as well.
+        // Drains the rest of the stream.
         stream.trailers().await?;
         survives(&message);
-        // Any answer will do.
+        // Either result is fine; only a panic is a failure.
         let _ = check(&message, &settings);
         Ok(())
     }
@@ -298,7 +297,7 @@ impl Call {
         self.unary(|_: &M, _| ()).await
     }
 
-    /// As `unary`; what passes the check must come back out of the log.
+    /// Like `unary`, and checks that a valid request round-trips as a log command.
     async fn logged<M, E>(
         self,
         check: impl FnOnce(&M, &Settings) -> Result<(), E>,
@@ -316,7 +315,7 @@ impl Call {
         .await
     }
 
-    /// Reads all requests of a stream, one after the other.
+    /// Decodes all requests of a stream.
     async fn stream<M: Message + Default + PartialEq + 'static>(self) -> Outcome {
         let mut stream = self.messages::<M>();
         while let Some(message) = stream.message().await? {
@@ -331,17 +330,17 @@ impl Call {
     }
 }
 
-/// What was decoded must be the same after a way over the wire.
+/// Asserts that `message` is unchanged by encoding and decoding.
 pub(super) fn survives<M: Message + Default + PartialEq>(message: &M) {
     let encoded = Bytes::from(message.encode_to_vec());
     assert_eq!(encoded.len(), message.encoded_len());
-    let decoded = M::decode(encoded.clone()).expect("what was encoded here decodes");
-    assert!(decoded == *message, "it has become something else");
+    let decoded = M::decode(encoded.clone()).expect("encoded message must decode");
+    assert!(decoded == *message, "message changed in round trip");
     assert_eq!(decoded.encode_to_vec(), encoded);
 }
 
-/// Runs a call to its end. The gate reads the requests of a stream in a task of its own.
+/// Runs a call on a Tokio runtime, because stream requests are read in a spawned task.
 fn block_on<T>(call: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime without I/O can be built").block_on(call)
+    runtime.expect("failed to build runtime").block_on(call)
 }

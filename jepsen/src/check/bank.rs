@@ -1,5 +1,5 @@
-//! Banks: money moves and is never made; no account is overdrawn; and all reads of one revision see
-//! one state.
+//! Bank checker: the total is conserved, no balance is negative, and all reads at one revision
+//! agree.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,9 @@ struct Old {
 
 #[derive(Default)]
 struct Bank<'a> {
-    /// The balances at the beginning, and the step that told them.
+    /// Initial balances and the op that observed them.
     initial: Option<(Balances, &'a Step)>,
-    /// The state at each revision that was read, and the step that read it.
+    /// Balances at each revision read, and the op that read them.
     states: BTreeMap<i64, (Balances, &'a Step)>,
     reads_of_old: usize,
 }
@@ -32,7 +32,7 @@ pub fn check(history: &History) -> Checked {
     let mut findings = Findings::new("bank");
     let mut bank = Bank::default();
     let steps = by_beginning(&history.steps);
-    // The total is the one that the accounts began with, even if a read began first.
+    // Process `init` first, so that it defines the total even if a read was invoked earlier.
     let (first, rest): (Vec<&Step>, Vec<&Step>) = steps.into_iter().partition(|it| it.f == "init");
     for step in first.into_iter().chain(rest) {
         match (step.f.as_str(), step.kind) {
@@ -66,11 +66,11 @@ impl<'a> Bank<'a> {
         });
         let (initial, by) = self.initial.get_or_insert_with(|| (balances.clone(), step));
         findings.demand(balances.keys().eq(initial.keys()), || {
-            format!("there are other accounts than in {}:\n  {}", show(by), show(step))
+            format!("accounts differ from {}:\n  {}", show(by), show(step))
         });
         let (before, total) = (total(initial), total(&balances));
         findings.demand(before == total, || {
-            format!("the total is {total}, and {before} in {}:\n  {}", show(by), show(step))
+            format!("the total is {total}, but {before} in {}:\n  {}", show(by), show(step))
         });
         if revision > 0 {
             let (same, by) =
@@ -131,8 +131,8 @@ mod tests {
         check(read(json!({"a1": 7, "a2": 16})).revision(8), "the total is 23"); // half a transfer
         check(read(json!({"a1": 4, "a2": 13})).revision(8), "the total is 17");
         check(read(json!({"a1": -1, "a2": 21})).revision(8), "overdrawn");
-        check(read(json!({"a1": 20})).revision(8), "other accounts");
-        check(read(json!({"a1": 4, "a2": 16, "a3": 0})).revision(8), "other accounts");
+        check(read(json!({"a1": 20})).revision(8), "accounts differ");
+        check(read(json!({"a1": 4, "a2": 16, "a3": 0})).revision(8), "accounts differ");
         check(read(json!({"a1": 7, "a2": 13})).revision(7), "two states at revision 7");
         check(read_old(5, json!({"a1": 7, "a2": 13})), "two states at revision 5");
         check(read_old(4, json!({"a1": 7, "a2": 0})), "the total is 7");
@@ -174,7 +174,7 @@ mod tests {
     fn a_wrong_first_read_is_measured_by_the_beginning() {
         let mut steps = some_history();
         steps.insert(0, read(json!({"a1": 1, "a2": 1})));
-        violated(check(&sequence(steps)), "the total is 2, and 20");
+        violated(check(&sequence(steps)), "the total is 2, but 20");
     }
 
     #[test]

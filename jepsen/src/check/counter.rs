@@ -1,4 +1,4 @@
-//! Counters: each read is between what must have been counted by then and what can have been.
+//! Counter checker: each read must lie between the bounds given by definite and possible adds.
 
 use super::{
     Checked, Findings,
@@ -9,12 +9,12 @@ use crate::history::{History, Kind, Nanos, Step};
 struct Add {
     amount: i64,
     began: Nanos,
-    /// `None` where it may never take effect.
+    /// `None` if the outcome is unknown.
     acknowledged: Option<Nanos>,
 }
 
 impl Add {
-    /// Whether it was certainly counted before this moment.
+    /// Returns whether the add definitely took effect before `at`.
     fn must_count(&self, at: Nanos) -> bool {
         self.acknowledged.is_some_and(|acknowledged| acknowledged < at)
     }
@@ -49,7 +49,7 @@ pub fn check(history: &History) -> Checked {
         never_back(&reads, &mut findings);
     }
     let unknown = adds.iter().filter(|add| add.acknowledged.is_none()).count();
-    findings.note(format!("{} adds, {unknown} of them of unknown outcome", adds.len()));
+    findings.note(format!("{} adds, {unknown} indeterminate", adds.len()));
     findings.finish()
 }
 
@@ -66,11 +66,11 @@ fn bounds(step: &Step, count: i64, adds: &[Add], findings: &mut Findings) {
         }
     }
     findings.demand((least..=most).contains(&count), || {
-        format!("{count} is not within {least} and {most}: {}", show(step))
+        format!("{count} is not between {least} and {most}: {}", show(step))
     });
 }
 
-/// If no add is negative, no read shows less than an earlier one did.
+/// Checks that reads are monotonic. Applies only if no add is negative.
 fn never_back(reads: &[(&Step, i64)], findings: &mut Findings) {
     let mut by_end: Vec<&(&Step, i64)> = reads.iter().collect();
     by_end.sort_by_key(|(step, _)| step.ended);
@@ -82,7 +82,7 @@ fn never_back(reads: &[(&Step, i64)], findings: &mut Findings) {
         }
         if let Some((earlier, before)) = greatest.filter(|(_, before)| before > count) {
             let (earlier, step) = (show(earlier), show(step));
-            findings.violated(format!("{before} had been read already:\n  {earlier}\n  {step}"));
+            findings.violated(format!("non-monotonic read after {before}:\n  {earlier}\n  {step}"));
         }
     }
 }
@@ -112,8 +112,8 @@ mod tests {
         };
         let (least, most) = (*possible.start(), *possible.end());
         possible.for_each(|count| valid(check(count)));
-        violated(check(least - 1), "is not within");
-        violated(check(most + 1), "is not within");
+        violated(check(least - 1), "is not between");
+        violated(check(most + 1), "is not between");
     }
 
     #[test]
@@ -139,9 +139,9 @@ mod tests {
         };
         valid(read(5, 15, 0));
         valid(read(5, 15, 2));
-        violated(read(21, 25, 0), "is not within 2 and 2");
-        violated(read(1, 5, 2), "is not within 0 and 0");
-        violated(read(41, 50, 2), "is not within -2 and -2");
+        violated(read(21, 25, 0), "is not between 2 and 2");
+        violated(read(1, 5, 2), "is not between 0 and 0");
+        violated(read(41, 50, 2), "is not between -2 and -2");
         valid(read(35, 50, 2));
         valid(read(1, 50, -4));
     }
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn a_count_that_was_read_stays() {
         let mut steps = vec![add(2).at(1, 100), read(2).at(10, 20), read(0).at(30, 40)];
-        violated(check(&sequence(steps.clone())), "had been read already");
+        violated(check(&sequence(steps.clone())), "non-monotonic read");
         steps[2] = read(0).at(15, 40);
         valid(check(&sequence(steps)));
     }

@@ -1,4 +1,4 @@
-//! Elections: one leader at a time, and later leaders under later revisions.
+//! Election checker: there is at most one leader at a time, and leader revisions increase.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,22 +11,22 @@ use super::{
 };
 use crate::history::{History, Kind, Process, Step};
 
-/// What the winner of a campaign was told: its key, and the revision that made it.
+/// Result of a successful campaign: the leader key and its create revision.
 #[derive(Deserialize)]
 struct Won {
     key: String,
     revision: i64,
 }
 
-/// The leader that a process observed: the revision that made its key, and what it proclaimed. Null
-/// if there was no leader.
+/// Result of a `leader` op: the leader key's create revision and the proclaimed value. Null if
+/// there was no leader.
 #[derive(Deserialize)]
 struct Observed {
     revision: i64,
     value: Value,
 }
 
-/// A campaign that was won.
+/// A successful campaign.
 #[derive(Clone, Copy)]
 struct Win<'a> {
     step: &'a Step,
@@ -53,7 +53,7 @@ pub fn check(history: &History) -> Checked {
     findings.finish()
 }
 
-/// The campaigns that were won. No revision makes two leaders.
+/// Collects the successful campaigns, checking that no two keys share a revision.
 fn wins<'a>(steps: &[&'a Step], findings: &mut Findings) -> Vec<Win<'a>> {
     let mut keys: HashMap<i64, (String, &Step)> = HashMap::new();
     let mut wins = Vec::new();
@@ -75,14 +75,14 @@ fn wins<'a>(steps: &[&'a Step], findings: &mut Findings) -> Vec<Win<'a>> {
     wins
 }
 
-/// Of the wins that were known before the step began, the one with the greatest revision.
+/// Returns the win with the highest revision among those completed before `op` was invoked.
 fn greatest_before<'a>(step: &Step, by_end: &[Win<'a>]) -> Option<Win<'a>> {
     let known = by_end.partition_point(|win| win.step.ended < step.began);
     by_end[..known].iter().copied().max_by_key(|win| win.revision)
 }
 
-/// The leader has the oldest key there is, so a campaign that begins after another was won never
-/// wins with an older key.
+/// Checks that a campaign invoked after another one won never wins with an older key. The leader
+/// always holds the oldest key.
 fn later_wins(wins: &[Win<'_>], by_end: &[Win<'_>], findings: &mut Findings) {
     for win in wins {
         if let Some(earlier) = greatest_before(win.step, by_end)
@@ -94,7 +94,7 @@ fn later_wins(wins: &[Win<'_>], by_end: &[Win<'_>], findings: &mut Findings) {
     }
 }
 
-/// No process proclaims after another was told that it leads under a later revision.
+/// Checks that no proclaim succeeds after another process has won at a later revision.
 fn proclamations(steps: &[&Step], by_end: &[Win<'_>], findings: &mut Findings) {
     let mut leads: HashMap<Process, i64> = HashMap::new();
     for step in steps.iter().filter(|step| step.kind == Kind::Ok) {
@@ -121,7 +121,7 @@ fn proclamations(steps: &[&Step], by_end: &[Win<'_>], findings: &mut Findings) {
     }
 }
 
-/// No process sees an older leader again, nor a proclamation that no leader made.
+/// Checks that each process observes leaders in order, and only values that were proclaimed.
 fn observations(steps: &[&Step], findings: &mut Findings) {
     let said = said(steps);
     let mut seen: HashMap<Process, (i64, &Step)> = HashMap::new();
@@ -135,11 +135,12 @@ fn observations(steps: &[&Step], findings: &mut Findings) {
             });
         }
         let is_said = said.as_ref().is_none_or(|said| said.contains(&observed.value));
-        findings.demand(is_said, || format!("no leader said this: {}", show(step)));
+        findings.demand(is_said, || format!("never proclaimed: {}", show(step)));
     }
 }
 
-/// Every value that may have been proclaimed; `None` if the history lacks those of campaigns.
+/// Returns all values that may have been proclaimed, or `None` if campaign values were not
+/// recorded.
 fn said<'a>(steps: &[&'a Step]) -> Option<HashSet<&'a Value>> {
     let speaks = |step: &&&Step| matches!(step.f.as_str(), "campaign" | "proclaim");
     let said: HashSet<&Value> = steps
@@ -204,8 +205,8 @@ mod tests {
         check(5, same.by(1), "two leaders at one revision");
         check(5, campaign("c", 4).by(1), "a later leader has an older key");
         check(9, leader(5, "b"), "an older leader is seen again");
-        check(9, leader(8, "d"), "no leader said this");
-        check(9, leader(8, "z"), "no leader said this");
+        check(9, leader(8, "d"), "never proclaimed");
+        check(9, leader(8, "z"), "never proclaimed");
         let mut steps = some_history();
         steps.remove(4);
         steps.push(proclaim("late"));

@@ -1,4 +1,4 @@
-//! What a checker collects on its way through a history, and how a proof words its steps.
+//! Accumulates a checker's findings, and formats ops for its messages.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -6,13 +6,13 @@ use serde_json::Value;
 use super::{Checked, Verdict};
 use crate::history::{Kind, Nanos, Step};
 
-/// Broken promises that a proof shows in full. More would not help; they are counted.
+/// Maximum number of violations shown in full. The rest are only counted.
 const SHOWN: usize = 10;
 
-/// Most bytes that a proof shows of one value.
+/// Maximum number of bytes shown per value.
 const SHOWN_BYTES: usize = 1000;
 
-/// The verdict in the making: valid until something is found.
+/// Builder for a checker's result. Valid until a violation or unknown is recorded.
 pub(crate) struct Findings {
     name: String,
     checked: u64,
@@ -57,7 +57,7 @@ impl Findings {
         }
     }
 
-    /// Counts what was looked at and could have shown a fault.
+    /// Counts items that were examined and could have exposed a bug.
     pub(crate) fn looked_at(&mut self, count: usize) {
         self.checked += count as u64;
     }
@@ -78,41 +78,41 @@ impl Findings {
         self.checked == 0
     }
 
-    /// Notes that there was nothing to look at, and rightly so.
+    /// Records that there was legitimately nothing to check.
     pub(crate) fn not_due(&mut self, reason: String) {
         self.is_due = false;
         self.notes.push(reason);
     }
 
-    /// Records a violation with this proof unless the condition holds.
+    /// Records a violation unless the condition holds.
     pub(crate) fn demand(&mut self, holds: bool, proof: impl FnOnce() -> String) {
         if !holds {
             self.violated(proof());
         }
     }
 
-    /// The argument of a step. `None` if it does not fit this workload, which is the harness's
-    /// fault and leaves the verdict unknown.
+    /// Decodes an op's argument. A mismatch is a harness bug: it returns `None` and makes the
+    /// verdict unknown.
     pub(crate) fn value<'a, T: Deserialize<'a>>(&mut self, step: &'a Step) -> Option<T> {
         self.decode(step, &step.value, "value")
     }
 
-    /// The result of a step that is ok; `None` as with [`Findings::value`].
+    /// Decodes the result of a successful op. Handles a mismatch like [`Findings::value`].
     pub(crate) fn result<'a, T: Deserialize<'a>>(&mut self, step: &'a Step) -> Option<T> {
         self.decode(step, &step.result, "result")
     }
 
-    /// The key of a step; `None` as with [`Findings::value`].
+    /// Returns an op's key. Handles a missing key like [`Findings::value`].
     pub(crate) fn key<'a>(&mut self, step: &'a Step) -> Option<&'a str> {
         if step.key.is_none() {
-            self.unknown(format!("a step of another workload, it has no key: {}", show(step)));
+            self.unknown(format!("unexpected op with no key: {}", show(step)));
         }
         step.key.as_deref()
     }
 
-    /// A step that this checker does not know leaves the verdict unknown.
+    /// Records an op from another workload, which makes the verdict unknown.
     pub(crate) fn stranger(&mut self, step: &Step) {
-        self.unknown(format!("a step of another workload: {}", show(step)));
+        self.unknown(format!("unexpected op: {}", show(step)));
     }
 
     fn decode<'a, T>(&mut self, step: &'a Step, value: &'a Value, part: &str) -> Option<T>
@@ -123,13 +123,13 @@ impl Findings {
             Ok(decoded) => Some(decoded),
             Err(error) => {
                 let shown = show(step);
-                self.unknown(format!("a step of another workload, its {part}: {error}: {shown}"));
+                self.unknown(format!("unexpected op {part}: {error}: {shown}"));
                 None
             }
         }
     }
 
-    /// A checker that should have looked at something and did not leaves the verdict unknown.
+    /// Returns the result. The verdict is unknown if an applicable checker examined nothing.
     pub(crate) fn finish(self) -> Checked {
         let nothing =
             || (self.is_due && self.checked == 0).then(|| "there was nothing to check".to_string());
@@ -142,7 +142,7 @@ impl Findings {
     }
 }
 
-/// A step as one line: `process 3 at member 1: read r1 null -> 5 [2.500000 s, 2.501000 s]`.
+/// Formats an op: `process 3 at member 1: read r1 null -> 5 [2.500000 s, 2.501000 s]`.
 pub(crate) fn show(step: &Step) -> String {
     let key = step.key.as_deref().map(|key| format!(" {key}")).unwrap_or_default();
     let outcome = match step.kind {
@@ -161,19 +161,19 @@ pub(crate) fn show(step: &Step) -> String {
     )
 }
 
-/// The value as JSON, or its beginning: what is read may have thousands of elements.
+/// Formats a value as truncated JSON. Reads can return thousands of elements.
 fn short(value: &Value) -> String {
     let text = value.to_string();
     let end = text.floor_char_boundary(SHOWN_BYTES);
     if end == text.len() { text } else { format!("{}...", &text[..end]) }
 }
 
-/// A moment or span in seconds, to the microsecond.
+/// Formats nanoseconds as seconds with microsecond precision.
 pub(crate) fn seconds(at: Nanos) -> String {
     format!("{}.{:06} s", at / 1_000_000_000, at % 1_000_000_000 / 1_000)
 }
 
-/// Steps in the order in which they began.
+/// Returns the ops sorted by invocation time.
 pub(crate) fn by_beginning(steps: &[Step]) -> Vec<&Step> {
     let mut steps: Vec<&Step> = steps.iter().collect();
     steps.sort_by_key(|step| (step.began, step.ended));
@@ -214,7 +214,7 @@ mod tests {
     fn a_proof_shows_the_first_and_counts_the_rest() {
         let mut findings = Findings::new("x");
         (0..SHOWN + 2).for_each(|at| findings.violated(format!("fault {at}")));
-        let Verdict::Violated(proof) = findings.finish().verdict else { panic!("it is violated") };
+        let Verdict::Violated(proof) = findings.finish().verdict else { panic!("not violated") };
         assert!(proof.starts_with("fault 0\n") && proof.ends_with("and 2 more"), "{proof}");
     }
 }

@@ -1,4 +1,4 @@
-//! Shorthand for histories, for the tests of checkers.
+//! History builders and assertions for checker tests.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{Checked, Verdict};
 use crate::history::{Fault, History, Kind, MemberIndex, Nanos, Step};
 
-/// A step that is ok, by process 0 and without a time; the methods below change that.
+/// Returns a successful op by process 0, without timestamps. Adjust it with the methods below.
 pub(crate) fn ok(f: &str, value: Value, result: Value) -> Step {
     Step {
         process: 0,
@@ -49,8 +49,8 @@ impl Step {
     }
 }
 
-/// The steps one after the other: the first from 1 to 6, the second from 11 to 16 and so on. A step
-/// that has a time keeps it.
+/// Builds a sequential history: the first op spans 1..6, the second 11..16, and so on. Ops with
+/// explicit timestamps keep them.
 pub(crate) fn sequence(steps: Vec<Step>) -> History {
     let place = |(at, step): (usize, Step)| match (step.began, step.ended) {
         (0, 0) => step.at(at as u64 * 10 + 1, at as u64 * 10 + 6),
@@ -66,7 +66,7 @@ pub(crate) fn valid(checked: Checked) {
     assert!(checked.checked > 0);
 }
 
-/// Violated, with the words in the proof.
+/// Asserts a violation whose evidence contains `want`.
 #[track_caller]
 pub(crate) fn violated(checked: Checked, words: &str) {
     match checked.verdict {
@@ -75,7 +75,7 @@ pub(crate) fn violated(checked: Checked, words: &str) {
     }
 }
 
-/// Unknown, with the words in the reason.
+/// Asserts an unknown verdict whose reason contains `want`.
 #[track_caller]
 pub(crate) fn unknown(checked: Checked, words: &str) {
     match checked.verdict {
@@ -84,7 +84,7 @@ pub(crate) fn unknown(checked: Checked, words: &str) {
     }
 }
 
-/// A fault that took effect, with a quorum left, after which the cluster recovered at once.
+/// Returns a fault that took effect, preserved a quorum and was followed by immediate recovery.
 pub(crate) fn fault(name: &str, members: &[MemberIndex], began: Nanos, ended: Nanos) -> Fault {
     Fault {
         name: name.into(),
@@ -100,13 +100,14 @@ pub(crate) fn fault(name: &str, members: &[MemberIndex], began: Nanos, ended: Na
     }
 }
 
-/// What a simulated store is asked: f, key and value of a step.
+/// The `f`, key and value of an op to simulate.
 pub(crate) type Asked = (&'static str, Option<String>, Value);
 
-/// A store that serves eight processes, each step taking effect at one moment between its beginning
-/// and its end: linearizable, whatever `asks` and `answers` are. Of the steps that are not reads,
-/// one in 12 gets no answer, and takes effect at any later time or never; one in 12 fails.
-/// `answers` returns the result, or `None` if the store refuses. A step's revision counts effects.
+/// Generates a linearizable history of 8 processes, in which each op takes effect at one instant
+/// between its invocation and completion.
+///
+/// Of the non-read ops, 1 in 12 fails, and 1 in 12 is indeterminate and takes effect later or
+/// never. `apply` returns the result, or `None` to reject the op. An op's revision counts effects.
 pub(crate) fn simulate<State: Default>(
     seed: u64,
     asks: impl Fn(&mut StdRng, usize) -> Asked,
@@ -154,7 +155,7 @@ pub(crate) fn simulate<State: Default>(
     History { steps, ..History::default() }
 }
 
-/// A history of steps one after the other, one of them replaced.
+/// Builds a sequential history with the op at index `i` replaced.
 pub(super) fn mutated(mut steps: Vec<Step>, at: usize, step: Step) -> History {
     steps[at] = step;
     sequence(steps)

@@ -1,5 +1,5 @@
-//! What every run is checked for, whatever its workload: members agree in the end, none broke by
-//! itself, the cluster served while it could, it recovered when it had to, and faults were real.
+//! Workload-independent checkers: members converge, none crashes, the cluster is available while it
+//! has a quorum, it recovers from faults, and the faults took effect.
 
 mod availability;
 mod leader_stability;
@@ -9,16 +9,16 @@ use std::collections::BTreeMap;
 use super::{Checked, Findings, findings::seconds};
 use crate::history::{Fault, History, MemberIndex, Nanos};
 
-/// Longest time from the end of a fault, or of the last one without a quorum, to a write.
+/// Maximum time to the first write after a fault, or after the last quorum loss, has ended.
 pub const RECOVERY_MAX: Nanos = 30_000_000_000;
 
-/// A word in the name of every fault that changes the number of members.
+/// Substring of the name of every fault that changes membership.
 const MEMBERSHIP: &str = "member";
 
-/// The nemesis names of runs without faults.
+/// Nemesis names of fault-free runs.
 const NO_NEMESIS: &[&str] = &["", "none"];
 
-/// One verdict for each of the five questions, and whether the leader could stay.
+/// Runs the five common checkers and, where applicable, the leader stability checker.
 pub fn check(history: &History) -> Vec<Checked> {
     let signs = history.signs_of_life().into_iter();
     let acknowledged: Vec<Nanos> = signs.map(|(ended, _)| ended).collect();
@@ -33,17 +33,17 @@ pub fn check(history: &History) -> Vec<Checked> {
     checked
 }
 
-/// All members have the same key space at one revision.
+/// Checks that all members have the same KV hash at one revision.
 fn hashes(history: &History) -> Checked {
     let mut findings = Findings::new("hashes");
     let ending = &history.ending;
     let changes_members = history.faults.iter().any(|fault| fault.name.contains(MEMBERSHIP));
-    // A single member has no other to differ from.
+    // At least 2 hashes are needed for a comparison.
     let expected = if changes_members { 2 } else { history.run.members };
     if ending.hashes.len() < expected {
-        findings.unknown(format!("{} of {expected} members gave a hash", ending.hashes.len()));
+        findings.unknown(format!("{} of {expected} members returned a hash", ending.hashes.len()));
     }
-    // Hashes cover what is above the compact revision, so they compare only if that is equal.
+    // Hashes cover revisions above the compact revision, so compare only within equal ones.
     let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<MemberIndex>>> = BTreeMap::new();
     for (member, (hash, compacted)) in &ending.hashes {
         groups.entry(*compacted).or_default().entry(*hash).or_default().push(*member);
@@ -71,7 +71,7 @@ fn groups_text(group: &BTreeMap<u32, Vec<MemberIndex>>) -> String {
     parts.collect::<Vec<String>>().join(", ")
 }
 
-/// Nothing panicked, and no member exited that the harness had not stopped.
+/// Checks that no member panicked or exited without being stopped by the harness.
 fn alive(history: &History) -> Checked {
     let mut findings = Findings::new("alive");
     findings.looked_at(history.run.members);
@@ -79,12 +79,12 @@ fn alive(history: &History) -> Checked {
         findings.violated(format!("in the log of member {member}: {line}"));
     }
     for (member, how) in &history.ending.ended_alone {
-        findings.violated(format!("member {member} ended by itself: {how}"));
+        findings.violated(format!("member {member} exited unexpectedly: {how}"));
     }
     findings.finish()
 }
 
-/// After each fault the cluster takes writes again in time, and in the end all members agree.
+/// Checks that writes resume in time after each fault, and that members finally converge.
 fn recovery(history: &History) -> Checked {
     let mut findings = Findings::new("recovery");
     let mut slowest = 0;
@@ -109,19 +109,18 @@ fn recovery(history: &History) -> Checked {
     findings.looked_at(1);
     match history.ending.healed_in {
         Some(took) => findings.note(format!("healed in {}", seconds(took))),
-        None => findings.violated("when all was healed, members did not agree in time".into()),
+        None => findings.violated("members did not converge after the final heal".into()),
     }
     findings.finish()
 }
 
-/// From when the cluster could recover from a fault: it was over, and so was every other that left
-/// no quorum.
+/// Returns the time from which recovery was possible: the end of `fault` or of a later quorum loss.
 fn free_from(fault: &Fault, recovered: Nanos, faults: &[Fault]) -> Nanos {
     let others = faults.iter().filter(|other| !other.quorum_lives && other.ended <= recovered);
     others.map(|other| other.ended).fold(fault.ended, Nanos::max)
 }
 
-/// Something was done, and the faults took effect; else the run shows nothing.
+/// Checks that operations succeeded and faults took effect. Otherwise the run proves nothing.
 fn coverage(history: &History, acknowledged: usize) -> Checked {
     let mut findings = Findings::new("coverage");
     let faults = &history.faults;
@@ -134,19 +133,19 @@ fn coverage(history: &History, acknowledged: usize) -> Checked {
         findings.unknown(format!("{} did nothing", history.run.nemesis));
     }
     if !faults.is_empty() && shown == 0 {
-        findings.unknown(format!("nothing shows that any of {} faults took effect", faults.len()));
+        findings.unknown(format!("no evidence that any of {} faults took effect", faults.len()));
     }
-    findings.note(format!("{shown} of {} faults took effect for certain", faults.len()));
+    findings.note(format!("{shown} of {} faults verifiably took effect", faults.len()));
     for fault in faults.iter().filter(|fault| fault.evidence.is_none()) {
         findings.note(format!("without evidence: {}", say(fault)));
     }
     let hit = faults.iter().filter(|fault| fault.hit_leader).count();
     let terms = history.ending.leaders.len();
-    findings.note(format!("{hit} faults hit the leader; {terms} terms had one"));
+    findings.note(format!("{hit} faults hit the leader; {terms} terms had a leader"));
     findings.finish()
 }
 
-/// A fault as one line.
+/// Formats a fault on one line.
 fn say(fault: &Fault) -> String {
     let (began, ended) = (seconds(fault.began), seconds(fault.ended));
     format!("{} of {:?} [{began}, {ended}] {}", fault.name, fault.members, fault.detail)

@@ -1,7 +1,8 @@
-//! Leases never end early, and end in time: judged by the keys that are attached to them.
+//! Lease checker: leases expire neither early nor too late, as observed through their attached
+//! keys.
 //!
-//! A lease lives at least for its time to live, counted from when its last acknowledged renewal was
-//! sent. Harness and members share one monotonic clock, so the bound is exact.
+//! A lease must live for at least its TTL after its last acknowledged renewal was sent. The harness
+//! and the members share one monotonic clock, so this bound is exact.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +11,22 @@ use base::proto::mvccpb::event::EventType;
 use super::{Checked, Verdict, replay::revision_log::Story};
 use crate::history::{Answer, History, Nanos, Outcome, Request};
 
-/// How far a lease may outlive its time to live, counted from the last attempt to renew it: a
-/// failover extends it, and a fault may hold all of this up.
+/// Maximum time a lease may outlive its TTL after the last renewal attempt. Failovers extend
+/// leases, and faults can delay expiry.
 const LATE: Nanos = 30 * SECOND;
 
 const SECOND: Nanos = 1_000_000_000;
 
-/// The key of a lease is this prefix and its id.
+/// Each lease's key is this prefix followed by the lease ID.
 const PREFIX: &str = "lease/";
 
-/// What a client knows of a lease.
+/// A lease as observed by its client.
 #[derive(Default)]
 struct Lease {
     ttl: Nanos,
-    /// When the last acknowledged grant or renewal was asked for.
+    /// Send time of the last acknowledged grant or renewal.
     renewed: Nanos,
-    /// When the last attempt to renew it was over.
+    /// Completion time of the last renewal attempt.
     tried: Nanos,
     revoked: bool,
     put_at: Option<i64>,
@@ -36,7 +37,7 @@ pub fn check(history: &History) -> Checked {
     let (verdict, checked) = match Story::of(history) {
         Err(fault) => (fault.into(), 0),
         Ok(story) => match judge(history, &story, &mut notes) {
-            Ok(0) => (Verdict::Unknown("no lease ended".to_owned()), 0),
+            Ok(0) => (Verdict::Unknown("no lease expired".to_owned()), 0),
             Ok(checked) => (Verdict::Valid, checked),
             Err(proof) => (Verdict::Violated(proof), 1),
         },
@@ -63,7 +64,7 @@ fn judge(history: &History, story: &Story, notes: &mut Vec<String>) -> Result<u6
             Some(seen) if !lease.revoked && *seen < lease.renewed + lease.ttl => {
                 let early = lease.renewed + lease.ttl - seen;
                 return Err(format!(
-                    "lease {id:x} of {} s, renewed at {}, had ended by {seen}: {} ms early",
+                    "lease {id:x} with TTL {} s, renewed at {}, expired by {seen}: {} ms early",
                     lease.ttl / SECOND,
                     lease.renewed,
                     early / 1_000_000
@@ -71,7 +72,7 @@ fn judge(history: &History, story: &Story, notes: &mut Vec<String>) -> Result<u6
             }
             Some(seen) => late.push(seen.saturating_sub(lease.tried + lease.ttl)),
             None if end > lease.tried + lease.ttl + LATE => {
-                return Err(format!("lease {id:x} never ended: tried at {}", lease.tried));
+                return Err(format!("lease {id:x} never expired: last try at {}", lease.tried));
             }
             None => {}
         }
@@ -80,15 +81,15 @@ fn judge(history: &History, story: &Story, notes: &mut Vec<String>) -> Result<u6
     if let Some(worst) = late.last() {
         let median = late[late.len() / 2];
         let ms = |nanos: Nanos| nanos / 1_000_000;
-        notes.push(format!("late by {} ms (median), {} ms (most)", ms(median), ms(*worst)));
+        notes.push(format!("late by {} ms (median), {} ms (max)", ms(median), ms(*worst)));
         if *worst > LATE {
-            return Err(format!("a lease ended {} ms late", ms(*worst)));
+            return Err(format!("a lease expired {} ms late", ms(*worst)));
         }
     }
     Ok(late.len() as u64)
 }
 
-/// The lease that a key belongs to, if any.
+/// Parses the lease ID from a key.
 fn id(key: &[u8]) -> Option<i64> {
     std::str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.parse().ok()
 }

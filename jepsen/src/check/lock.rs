@@ -1,5 +1,5 @@
-//! Locks: what was added under a lock is there in the end, once; and adds that are guarded by the
-//! lock come in the order in which it was taken.
+//! Lock checker: every add made under the lock appears exactly once in the final read, and fenced
+//! adds follow the lock acquisition order.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -11,21 +11,21 @@ use super::{
 };
 use crate::history::{History, Kind, Step};
 
-/// What the holder of the lock was told: its key in the store, and the revision that made it.
+/// Result of an acquire: the lock key and its create revision.
 #[derive(Deserialize)]
 struct Acquired {
     key: String,
     revision: i64,
 }
 
-/// The result of a guarded add: the lock it was under (the revision above), and its own revision.
+/// Result of a fenced add: the lock's create revision and the add's own revision.
 #[derive(Clone, Copy, Deserialize)]
 struct Guarded {
     lock: i64,
     revision: i64,
 }
 
-/// Adds that are guarded by the existence of the lock's key: nothing may be lost.
+/// Checks adds fenced on the existence of the lock key. No update may be lost.
 pub fn check(history: &History) -> Checked {
     let mut findings = Findings::new("lock");
     adds(history, &mut findings);
@@ -34,8 +34,8 @@ pub fn check(history: &History) -> Checked {
     findings.finish()
 }
 
-/// Adds that read and then write, protected by the lock alone. A lock with a lease can't keep two
-/// clients from doing so at once, so a violation is expected here when processes are paused.
+/// Checks read-modify-write adds protected only by the lock. A lease-based lock cannot guarantee
+/// mutual exclusion, so violations are expected when processes pause.
 pub fn check_unfenced(history: &History) -> Checked {
     let mut findings = Findings::new("lock, unfenced");
     adds(history, &mut findings);
@@ -43,7 +43,8 @@ pub fn check_unfenced(history: &History) -> Checked {
     findings.finish()
 }
 
-/// Each final read has every acknowledged add, none twice, and none that failed or never was.
+/// Checks that each final read has every acknowledged add, with no duplicate, failed or unexpected
+/// elements.
 fn adds(history: &History, findings: &mut Findings) {
     let mut added: BTreeMap<i64, &Step> = BTreeMap::new();
     for step in history.steps.iter().filter(|step| step.f == "add") {
@@ -61,11 +62,11 @@ fn adds(history: &History, findings: &mut Findings) {
         let Some(elements) = findings.result::<Vec<i64>>(read) else { continue };
         let mut seen = HashSet::new();
         for element in elements {
-            findings.demand(seen.insert(element), || format!("{element} is there twice"));
+            findings.demand(seen.insert(element), || format!("{element} is duplicated"));
             let is_possible = added.get(&element).is_some_and(|add| add.kind != Kind::Fail);
             findings.demand(is_possible, || match added.get(&element) {
-                Some(add) => format!("{element} is there: {}", show(add)),
-                None => format!("{element} is there, and nobody added it"),
+                Some(add) => format!("{element} is unexpected: {}", show(add)),
+                None => format!("{element} was never added"),
             });
         }
         let acknowledged = |add: &Step| add.kind == Kind::Ok && add.ended < read.began;
@@ -76,15 +77,15 @@ fn adds(history: &History, findings: &mut Findings) {
     }
     let count = |kind| added.values().filter(|add| add.kind == kind).count();
     findings.note(format!(
-        "{} adds acknowledged, {} refused, {} unknown",
+        "{} adds acknowledged, {} failed, {} unknown",
         count(Kind::Ok),
         count(Kind::Fail),
         count(Kind::Info)
     ));
 }
 
-/// In the order of their own revisions, adds are under ever later locks: a process can't add any
-/// more once another has had the lock.
+/// Checks that lock revisions never decrease in add order: a process cannot add after another has
+/// acquired the lock.
 fn order(history: &History, findings: &mut Findings) {
     let mut guarded: Vec<(Guarded, &Step)> = Vec::new();
     for step in history.steps.iter().filter(|step| step.f == "add" && step.kind == Kind::Ok) {
@@ -107,8 +108,7 @@ fn order(history: &History, findings: &mut Findings) {
     }
 }
 
-/// Different locks have different revisions, and a process that asks after another got the lock
-/// gets it under a later one.
+/// Checks that lock revisions are unique and consistent with real-time order.
 fn acquisitions(history: &History, findings: &mut Findings) {
     let mut keys: HashMap<i64, (String, &Step)> = HashMap::new();
     let mut taken = Vec::new();
@@ -120,7 +120,7 @@ fn acquisitions(history: &History, findings: &mut Findings) {
         let (key, by) =
             keys.entry(acquired.revision).or_insert_with(|| (acquired.key.clone(), step));
         findings.demand(*key == acquired.key, || {
-            format!("two locks of one revision:\n  {}\n  {}", show(by), show(step))
+            format!("two locks at one revision:\n  {}\n  {}", show(by), show(step))
         });
         taken.push((step, acquired.revision));
     }
@@ -132,10 +132,10 @@ fn acquisitions(history: &History, findings: &mut Findings) {
         if let Some((earlier, _)) = greatest.filter(|(_, greatest)| greatest > revision) {
             let (earlier, step) = (show(earlier), show(step));
             findings
-                .violated(format!("a lock older than one that was taken:\n  {earlier}\n  {step}"));
+                .violated(format!("lock acquired out of order:\n  {earlier}\n  {step}"));
         }
     }
-    findings.note(format!("the lock was taken {} times", taken.len()));
+    findings.note(format!("lock acquired {} times", taken.len()));
 }
 
 #[cfg(test)]
@@ -193,15 +193,15 @@ mod tests {
             violated(check(&mutated(some_history(), at, step)), words);
         };
         check(7, last(json!([3])), "1 is lost");
-        check(7, last(json!([3, 1, 3])), "3 is there twice");
-        check(7, last(json!([3, 1, 4])), "4 is there: process 0");
-        check(7, last(json!([3, 1, 9])), "nobody added it");
+        check(7, last(json!([3, 1, 3])), "3 is duplicated");
+        check(7, last(json!([3, 1, 4])), "4 is unexpected: process 0");
+        check(7, last(json!([3, 1, 9])), "never added");
         check(1, add(1, 5, 11), "an add under an older lock");
         check(1, add(1, 5, 10), "two adds at one revision");
         check(5, add(3, 8, 7), "an add before its lock was taken");
-        check(4, acquire(4), "a lock older than one that was taken");
+        check(4, acquire(4), "lock acquired out of order");
         let two = ok("acquire", json!(null), json!({"key": "lock/other", "revision": 5}));
-        check(4, two, "two locks of one revision");
+        check(4, two, "two locks at one revision");
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
                 0..270 => ("add", None, json!(at)),
                 _ => ("final-read", None, json!(null)),
             };
-            // Each process that asks gets the lock; every third finds its adds refused.
+            // Every acquire succeeds. Adds from every third process are rejected.
             let history = simulate::<(i64, Vec<i64>)>(seed, asks, |state, step, revision| {
                 let (lock, elements) = state;
                 match step.f.as_str() {

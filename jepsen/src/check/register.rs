@@ -1,5 +1,5 @@
-//! Registers: reads, writes and compare-and-swaps of single keys are linearizable, by the order of
-//! their times alone; and the versions that reads show grow with each modification, as etcd's do.
+//! Register checker: single-key reads, writes and CAS must be linearizable, judged by real time
+//! alone. Versions must also increase with each modification, as in etcd.
 
 use std::{
     collections::BTreeMap,
@@ -15,16 +15,16 @@ use super::{
 };
 use crate::history::{History, Kind, Step};
 
-/// Time for all keys of a run together. A key of 300 operations takes milliseconds.
+/// Time limit for all keys together. A key with 300 operations takes milliseconds.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Time for any single key.
+/// Time limit for one key.
 const LIMIT_PER_KEY: Duration = Duration::from_secs(30);
 
-/// How many of the last steps of the longest order a proof shows.
+/// Number of trailing ops of the longest linearization shown in a counterexample.
 const SHOWN: usize = 12;
 
-/// One register, absent at first.
+/// Model of a single register, initially absent.
 #[derive(Clone, Debug)]
 pub struct Register;
 
@@ -32,7 +32,7 @@ pub struct Register;
 pub enum Operation {
     Read(Option<i64>),
     Write(i64),
-    /// The value before, and the value after.
+    /// Expected value and new value.
     Swap(i64, i64),
 }
 
@@ -61,7 +61,7 @@ impl Model for Register {
     }
 }
 
-/// What a read answers.
+/// Result of a read.
 #[derive(Debug, Deserialize)]
 struct Read {
     value: Option<i64>,
@@ -73,7 +73,7 @@ struct Read {
 #[derive(Default)]
 struct Key<'a> {
     operations: Vec<Timed<Operation>>,
-    /// The step of each operation.
+    /// History op for each entry of `operations`.
     steps: Vec<&'a Step>,
     reads: Vec<(Read, &'a Step)>,
 }
@@ -102,7 +102,7 @@ pub fn check(history: &History) -> Checked {
     findings.finish()
 }
 
-/// Files a step under its key, unless it had no effect and told nothing.
+/// Adds an op to its key's history, unless it had no effect and observed nothing.
 fn take<'a>(step: &'a Step, key: &mut Key<'a>, findings: &mut Findings) {
     let operation = match (step.f.as_str(), step.kind) {
         (_, Kind::Fail) | ("read", Kind::Info) => None,
@@ -127,8 +127,8 @@ fn take<'a>(step: &'a Step, key: &mut Key<'a>, findings: &mut Findings) {
     }
 }
 
-/// Reads of one modification are equal; a later modification has a greater version, by at most the
-/// number of revisions between them.
+/// Checks that reads with equal mod revisions agree, and that a later mod revision has a higher
+/// version, by at most the revision difference.
 fn versions(name: &str, reads: &mut [(Read, &Step)], findings: &mut Findings) {
     reads.sort_by_key(|(read, step)| (read.modified, step.began));
     for pair in reads.windows(2) {
@@ -140,7 +140,7 @@ fn versions(name: &str, reads: &mut [(Read, &Step)], findings: &mut Findings) {
             grown > 0 && grown <= after.modified - before.modified
         };
         findings.demand(holds, || {
-            format!("{name}: versions don't fit:\n  {}\n  {}", show(first), show(second))
+            format!("{name}: version mismatch:\n  {}\n  {}", show(first), show(second))
         });
     }
 }
@@ -148,16 +148,16 @@ fn versions(name: &str, reads: &mut [(Read, &Step)], findings: &mut Findings) {
 fn say(name: &str, proof: &Proof, steps: &[&Step]) -> String {
     let hidden = proof.longest.len().saturating_sub(SHOWN);
     let mut lines = vec![format!(
-        "{name} is not linearizable: {} of {} operations can be put in order, the last of them",
+        "{name} is not linearizable: {} of {} operations can be ordered, ending with",
         proof.longest.len(),
         steps.len()
     )];
     lines.extend(proof.longest[hidden..].iter().map(|at| format!("  {}", show(steps[*at]))));
-    lines.push(format!("after which the register is {}, and there can't come", proof.state));
+    lines.push(format!("the register is then {}; cannot linearize", proof.state));
     lines.push(format!("  {}", show(steps[proof.stuck])));
     let others: Vec<&usize> = proof.next.iter().filter(|at| **at != proof.stuck).collect();
     if !others.is_empty() {
-        lines.push("nor anything that was under way with it and leads further:".into());
+        lines.push("nor make progress with any concurrent operation:".into());
         lines.extend(others.iter().map(|at| format!("  {}", show(steps[**at]))));
     }
     lines.join("\n")
@@ -206,14 +206,14 @@ mod tests {
         let check = |at: usize, step: Step, words: &str| {
             violated(super::check(&mutated(some_history(), at, step)), words);
         };
-        check(5, read(json!(3), 1, 2), "there can't come"); // stale
-        check(5, read(json!(1), 2, 7), "there can't come"); // a failed swap showed
-        check(7, read(json!(0), 3, 9), "there can't come"); // never written
-        check(7, read(json!(null), 0, 0), "there can't come"); // lost
-        check(3, cas(2, 4), "there can't come"); // compared wrongly
-        check(7, read(json!(3), 2, 9), "versions don't fit");
-        check(7, read(json!(3), 5, 9), "versions don't fit");
-        check(7, read(json!(3), 2, 7), "versions don't fit");
+        check(5, read(json!(3), 1, 2), "cannot linearize"); // stale
+        check(5, read(json!(1), 2, 7), "cannot linearize"); // failed CAS is visible
+        check(7, read(json!(0), 3, 9), "cannot linearize"); // never written
+        check(7, read(json!(null), 0, 0), "cannot linearize"); // lost
+        check(3, cas(2, 4), "cannot linearize"); // wrong expected value
+        check(7, read(json!(3), 2, 9), "version mismatch");
+        check(7, read(json!(3), 5, 9), "version mismatch");
+        check(7, read(json!(3), 2, 7), "version mismatch");
     }
 
     #[test]
@@ -233,7 +233,7 @@ mod tests {
         valid(late(vec![read(json!(1), 1, 2), read(json!(2), 2, 3)]));
         valid(late(vec![read(json!(1), 1, 2), read(json!(1), 1, 2)]));
         let twice = vec![read(json!(2), 2, 3), write(1), read(json!(2), 4, 5)];
-        violated(late(twice), "there can't come");
+        violated(late(twice), "cannot linearize");
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! The main oracle. etcd gives everything a revision, so the order of a history is known: the
-//! events that a watcher of everything saw are traced, revision by revision, to what clients sent,
-//! and applied to a model; every answer is then compared with the model's at the same revision,
-//! field by field. In the end the order must agree with real time.
+//! Replay checker, the main oracle. Revisions give the history a total order. Each revision seen by
+//! a full-keyspace watcher is attributed to a client request and applied to a model, and every
+//! response is compared field by field with the model's at that revision. Finally, the order is
+//! checked against real time.
 //!
-//! Linear in the number of calls, and complete with respect to the order that the server claims.
+//! Runs in time linear in the number of calls, and is complete for the order that the server
+//! reports.
 
 mod explain;
 mod order;
@@ -27,7 +28,7 @@ use crate::{
 use explain::Explained;
 use revision_log::Story;
 
-/// Prefix of the names of the watchers that see everything from the beginning.
+/// Name prefix of the reference watchers, which watch all keys from the first revision.
 pub const RECORD: &str = "record";
 
 pub fn check(history: &History) -> Checked {
@@ -81,18 +82,18 @@ fn replay(history: &History, checked: &mut u64, notes: &mut Vec<String>) -> Resu
         }
     }
     if let Some((revision, calls)) = answers.into_iter().next() {
-        let text = format!("answers of revision {revision}, which nobody saw: {:?}", calls[0]);
-        // The records are cut short when a member never comes back, which `recovery` reports.
+        let text = format!("response at unobserved revision {revision}: {:?}", calls[0]);
+        // The event log is incomplete if a member never recovers, which `recovery` reports.
         let is_complete = history.ending.healed_in.is_some();
         return Err(if is_complete { violated(text) } else { Fault::Unknown(text) });
     }
     explained.check_all_used(story.last()).map_err(violated)?;
     order::check(history, &explained).map_err(violated)?;
-    notes.push(format!("{} writes of unknown outcome took effect", explained.unknown_used()));
+    notes.push(format!("{} indeterminate writes took effect", explained.unknown_used()));
     Ok(())
 }
 
-/// Answers to requests that changed nothing, by the revision that they give.
+/// Groups successful calls that changed nothing by their response revision.
 fn answers_by_revision(history: &History) -> std::collections::BTreeMap<i64, Vec<&Call>> {
     let mut by_revision: std::collections::BTreeMap<i64, Vec<&Call>> = Default::default();
     for call in &history.calls {
@@ -109,7 +110,7 @@ fn answers_by_revision(history: &History) -> std::collections::BTreeMap<i64, Vec
     by_revision
 }
 
-/// Whether an answer says that its request made a new revision.
+/// Returns whether the response indicates that its request created a revision.
 pub(super) fn changed(answer: &Answer) -> bool {
     match answer {
         Answer::Put(_) => true,
@@ -128,7 +129,7 @@ fn txn_changed(response: &TxnResponse) -> bool {
     })
 }
 
-/// The command that a client's request stands for; `None` for one that does not write keys.
+/// Converts a request to a model operation, or `None` if it cannot write keys.
 fn operation(request: &Request) -> Option<Operation> {
     match request {
         Request::Put(request) => Some(Operation::Put(request.clone())),
@@ -138,17 +139,17 @@ fn operation(request: &Request) -> Option<Operation> {
     }
 }
 
-/// Compares the answer to a request that changed nothing with what the model says now.
+/// Compares the response of a call that changed nothing with the model's current response.
 fn compare(model: &KeySpace, call: &Call, server: Kind) -> Result<(), String> {
     let Outcome::Ok(answer) = &call.outcome else { return Ok(()) };
     let expected = match (&call.request, operation(&call.request)) {
         (Request::Range(request), _) => Answer::Range(range(model, request, server)?),
         (_, Some(operation)) => {
             let (reply, after) = model.answer(&operation).map_err(|refused| {
-                format!("{call:?} is to be refused at {}: {refused:?}", model.revision())
+                format!("{call:?} should be rejected at {}: {refused:?}", model.revision())
             })?;
             if after.is_some() {
-                return Err(format!("{call:?} changes something, and its answer says it did not"));
+                return Err(format!("{call:?} should have changed the store, but did not"));
             }
             as_answer(reply)?
         }
@@ -160,9 +161,9 @@ fn compare(model: &KeySpace, call: &Call, server: Kind) -> Result<(), String> {
 fn range(model: &KeySpace, request: &RangeRequest, server: Kind) -> Result<RangeResponse, String> {
     let request = RangeRequest { serializable: false, ..request.clone() };
     let mut response = model.range(&request).map_err(|refused| {
-        format!("{request:?} is to be refused at revision {}: {refused:?}", model.revision())
+        format!("{request:?} should be rejected at revision {}: {refused:?}", model.revision())
     })?;
-    // A deliberate difference (docs/compatibility.md), and no fault of etcd's.
+    // A deliberate difference from etcd (docs/compatibility.md), not an etcd bug.
     if server == Kind::Etcd && request.keys_only && request.sort_target() != SortTarget::Value {
         response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }
@@ -174,11 +175,11 @@ fn as_answer(reply: Reply) -> Result<Answer, String> {
         Reply::Put(response) => Ok(response.into()),
         Reply::DeleteRange(response) => Ok(response.into()),
         Reply::Txn(response) => Ok(response.into()),
-        other => Err(format!("the model answers {other:?}")),
+        other => Err(format!("unexpected model reply {other:?}")),
     }
 }
 
-/// Compares everything but what a member says about itself.
+/// Compares two responses, ignoring member-specific header fields.
 fn same(call: &Call, answer: &Answer, expected: &Answer) -> Result<(), String> {
     let bare = |answer: &Answer| {
         let mut answer = answer.clone();
@@ -200,10 +201,10 @@ fn same(call: &Call, answer: &Answer, expected: &Answer) -> Result<(), String> {
     if told == expected {
         return Ok(());
     }
-    Err(format!("{call:?}\nwas answered {told:?}\ninstead of   {expected:?}"))
+    Err(format!("{call:?}\ngot      {told:?}\nexpected {expected:?}"))
 }
 
-/// The headers inside a transaction are left to the conformance scripts.
+/// Clears the headers nested in a txn. The conformance tests cover them.
 fn forget_headers(operation: &mut base::proto::etcdserverpb::ResponseOp) {
     match &mut operation.response {
         Some(Response::ResponseRange(response)) => response.header = None,

@@ -1,5 +1,5 @@
-//! Sessions: what one client sees, one thing after the other. It reads its own writes and never
-//! goes back in time; nor does a member that it reads from without a quorum.
+//! Session checkers: read-your-writes and monotonic reads per process, and monotonic serializable
+//! reads per member.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,19 +11,19 @@ use super::{
 };
 use crate::history::{History, Kind, MemberIndex, Nanos, Process, Step};
 
-/// Words in the names of faults after which a member may come back with less applied than before:
-/// what it answered without a quorum is no promise.
+/// Name fragments of faults that restart a member. It may come back with a lower applied index,
+/// which serializable reads are allowed to expose.
 const RESTARTS: &[&str] = &["kill", "power", "stop", "disk", "corrupt", "rolling", "member"];
 
 /// One client's view of one key.
 #[derive(Default)]
 struct View<'a> {
-    /// The least that it may read from now on, and the step that says so.
+    /// Lowest value the client may read from now on, and the op that established it.
     floor: Option<(i64, &'a Step)>,
 }
 
-/// Steps "write" and "read" of keys whose values only grow in the store: a late write of unknown
-/// outcome must not replace a greater value.
+/// Checks `write` and `read` ops. Assumes stored values only increase: a late indeterminate write
+/// must not overwrite a higher value.
 pub fn check(history: &History) -> Checked {
     let mut findings = Findings::new("session");
     let mut views: HashMap<(Process, &str), View<'_>> = HashMap::new();
@@ -46,14 +46,14 @@ pub fn check(history: &History) -> Checked {
                     written.get(&(key, value)).is_some_and(|began| *began <= step.ended)
                 });
                 findings.demand(is_real, || {
-                    format!("nobody had begun to write what was read: {}", show(step))
+                    format!("read of an unwritten value: {}", show(step))
                 });
             }
             ("read" | "write", Kind::Fail | Kind::Info) => {}
             _ => findings.stranger(step),
         }
     }
-    findings.note(format!("{} views of a key by a process", views.len()));
+    findings.note(format!("{} (process, key) pairs", views.len()));
     findings.finish()
 }
 
@@ -64,7 +64,7 @@ impl<'a> View<'a> {
             && floor > value
         {
             let by = show(by);
-            findings.unknown(format!("values don't grow: {by}, then {}", show(step)));
+            findings.unknown(format!("values must increase: {by}, then {}", show(step)));
         }
         self.floor = Some((value, step));
     }
@@ -74,7 +74,7 @@ impl<'a> View<'a> {
         match (self.floor, value) {
             (Some((floor, by)), value) if value.is_none_or(|value| value < floor) => {
                 let word =
-                    if by.f == "write" { "its own write is not read" } else { "back in time" };
+                    if by.f == "write" { "missed own write" } else { "non-monotonic" };
                 findings.violated(format!("{word}:\n  {}\n  {}", show(by), show(step)));
             }
             (_, Some(value)) => self.floor = Some((value, step)),
@@ -83,7 +83,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// What a read without a quorum answers.
+/// Result of a serializable read.
 #[derive(Clone, Copy, Deserialize)]
 struct Local {
     #[serde(rename = "mod")]
@@ -91,8 +91,8 @@ struct Local {
     revision: i64,
 }
 
-/// Serializable reads: on one connection to one member, the revision never decreases. Values are
-/// compared with the whole history elsewhere.
+/// Checks that serializable read revisions never decrease on one connection. The replay checker
+/// verifies the values.
 pub fn check_serializable(history: &History) -> Checked {
     let mut findings = Findings::new("serializable");
     let mut last: BTreeMap<(Process, MemberIndex), (Local, &Step)> = BTreeMap::new();
@@ -100,7 +100,7 @@ pub fn check_serializable(history: &History) -> Checked {
     for step in by_beginning(&history.steps) {
         let connection = (step.process, step.member);
         if step.kind != Kind::Ok {
-            last.remove(&connection); // it may be another connection from here on
+            last.remove(&connection); // the client may have reconnected
             continue;
         }
         if step.f != "read" {
@@ -109,7 +109,7 @@ pub fn check_serializable(history: &History) -> Checked {
         let Some(read) = findings.result::<Local>(step) else { continue };
         findings.looked_at(1);
         findings.demand(read.modified <= read.revision, || {
-            format!("a value from the future of its own answer: {}", show(step))
+            format!("mod revision is in the future: {}", show(step))
         });
         if let Some((before, earlier)) = last.insert(connection, (read, step))
             && before.revision > read.revision
@@ -118,11 +118,11 @@ pub fn check_serializable(history: &History) -> Checked {
                 restarts += 1;
             } else {
                 let (earlier, step) = (show(earlier), show(step));
-                findings.violated(format!("a member went back in time:\n  {earlier}\n  {step}"));
+                findings.violated(format!("non-monotonic read:\n  {earlier}\n  {step}"));
             }
         }
     }
-    findings.note(format!("{restarts} times a member had less after it came back"));
+    findings.note(format!("{restarts} regressions after a member restart"));
     findings.finish()
 }
 
@@ -184,13 +184,13 @@ mod tests {
         let check = |at: usize, step: Step, words: &str| {
             violated(check(&mutated(some_history(), at, step)), words);
         };
-        check(2, ok("read", json!(null), json!(null)).of("s1"), "its own write is not read");
-        check(7, read(1), "back in time");
-        check(10, read(2), "back in time");
-        check(10, read(4), "nobody had begun");
-        check(10, read(99), "nobody had begun");
-        check(0, read(1), "nobody had begun");
-        check(3, read(1).by(1), "nobody had begun"); // 2 is written by nobody then
+        check(2, ok("read", json!(null), json!(null)).of("s1"), "missed own write");
+        check(7, read(1), "non-monotonic");
+        check(10, read(2), "non-monotonic");
+        check(10, read(4), "unwritten value");
+        check(10, read(99), "unwritten value");
+        check(0, read(1), "unwritten value");
+        check(3, read(1).by(1), "unwritten value"); // replaces the write of 2
     }
 
     #[test]
@@ -202,8 +202,8 @@ mod tests {
                     true => ("write", Some("s1".into()), json!(at)),
                     false => ("read", Some("s1".into()), json!(null)),
                 };
-                // Writes of a lesser value are refused, so that late ones do no harm. Some members
-                // read from further back than others.
+                // Reject lower values, so that late writes are harmless. Every other read lags by
+                // `lag` writes.
                 simulate::<Vec<i64>>(seed, asks, |values, step, at| match step.value.as_i64() {
                     Some(value) if values.last().is_some_and(|last| *last > value) => None,
                     Some(value) => {
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn values_that_do_not_grow_decide_nothing() {
-        unknown(check(&sequence(vec![write(2), write(1), read(1)])), "values don't grow");
+        unknown(check(&sequence(vec![write(2), write(1), read(1)])), "values must increase");
         unknown(check(&sequence(vec![ok("read", json!(null), json!(1))])), "no key");
         unknown(check(&sequence(vec![write(2)])), "nothing");
     }
@@ -230,7 +230,7 @@ mod tests {
     fn a_member_never_goes_back_for_one_who_stays_connected() {
         valid(check_serializable(&sequence(vec![local(3, 5), local(3, 5), local(6, 7)])));
         valid(check_serializable(&sequence(vec![local(3, 5), local(3, 4).by(1)])));
-        violated(check_serializable(&sequence(vec![local(3, 5), local(3, 4)])), "went back");
+        violated(check_serializable(&sequence(vec![local(3, 5), local(3, 4)])), "non-monotonic");
         violated(check_serializable(&sequence(vec![local(6, 5)])), "future");
         unknown(check_serializable(&sequence(vec![])), "nothing");
     }
@@ -243,8 +243,8 @@ mod tests {
         history.faults = vec![fault("kill", &[0], 7, 10)];
         valid(check_serializable(&history));
         history.faults = vec![fault("kill", &[1], 7, 10), fault("pause", &[0], 7, 10)];
-        violated(check_serializable(&history), "went back");
+        violated(check_serializable(&history), "non-monotonic");
         history.faults = vec![fault("kill", &[0], 17, 20)];
-        violated(check_serializable(&history), "went back");
+        violated(check_serializable(&history), "non-monotonic");
     }
 }

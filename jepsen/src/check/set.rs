@@ -1,5 +1,5 @@
-//! Sets: every acknowledged add is in every read that began after the acknowledgement, once; and no
-//! read has an element whose add had not begun, or had failed.
+//! Set checker: each acknowledged add appears exactly once in every later read, and no read
+//! contains an element whose add failed or was not yet invoked.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -9,17 +9,17 @@ use super::{
 };
 use crate::history::{History, Kind, Nanos, Step};
 
-/// What became of one element.
+/// Observations of one element.
 struct Element<'a> {
     add: &'a Step,
-    /// When it was first certain to be in the set: its acknowledgement, or the end of the first
-    /// read that had it.
+    /// Time at which the element was first known to be present: its acknowledgement, or the
+    /// completion of the first read containing it.
     known_from: Option<Nanos>,
-    /// The step of that acknowledgement, or that read.
+    /// The op that established `known_at`.
     known_by: Option<&'a Step>,
-    /// The last read that lacks it although it began later than that.
+    /// Last read invoked after `known_at` that lacks the element.
     lacking: Option<&'a Step>,
-    /// The beginning of the last read that has it.
+    /// Invocation time of the last read containing the element.
     last_seen: Option<Nanos>,
 }
 
@@ -66,24 +66,24 @@ fn add<'a>(step: &'a Step, elements: &mut BTreeMap<i64, Element<'a>>, findings: 
     }
 }
 
-/// The elements that were read; a duplicate is a violation at once.
+/// Decodes a read, reporting duplicate elements as violations.
 fn read<'a>(step: &'a Step, findings: &mut Findings) -> Option<Read<'a>> {
     let listed: Vec<i64> = findings.result(step)?;
     findings.looked_at(1);
     let mut elements = HashSet::new();
     for element in listed {
         findings.demand(elements.insert(element), || {
-            format!("duplicated: {element} is twice in a read: {}", head(step))
+            format!("duplicated: {element} appears twice in {}", head(step))
         });
     }
     Some(Read { step, elements })
 }
 
-/// Learns from a read what is in the set, and finds what can't be.
+/// Records the elements present in a read, and reports unexpected ones.
 fn see<'a>(read: &Read<'a>, elements: &mut BTreeMap<i64, Element<'a>>, findings: &mut Findings) {
     for value in &read.elements {
         let Some(element) = elements.get_mut(value) else {
-            findings.violated(format!("unexpected: nobody added {value}: {}", head(read.step)));
+            findings.violated(format!("unexpected: {value} never added: {}", head(read.step)));
             continue;
         };
         let could_be = element.add.kind != Kind::Fail && element.add.began <= read.step.ended;
@@ -117,7 +117,7 @@ fn judge(elements: &BTreeMap<i64, Element<'_>>, reads: &[Read<'_>], findings: &m
             let word = if came_back { "stale" } else { "lost" };
             let (known_by, lacking) = (head(known_by), head(lacking));
             findings.violated(format!(
-                "{word}: {value} was there by\n  {known_by}\nbut not in\n  {lacking}"
+                "{word}: {value} was present as of\n  {known_by}\nbut not in\n  {lacking}"
             ));
         }
         let acknowledged = (element.add.kind == Kind::Ok).then_some(element.add.ended);
@@ -126,7 +126,7 @@ fn judge(elements: &BTreeMap<i64, Element<'_>>, reads: &[Read<'_>], findings: &m
         }
     }
     if never_read > 0 {
-        findings.unknown(format!("nobody read after {never_read} acknowledged adds"));
+        findings.unknown(format!("no read after {never_read} acknowledged adds"));
     }
     let count = |kind| elements.values().filter(|element| element.add.kind == kind).count();
     let unknown = elements.values().filter(|element| element.add.kind == Kind::Info);
@@ -139,7 +139,7 @@ fn judge(elements: &BTreeMap<i64, Element<'_>>, reads: &[Read<'_>], findings: &m
     ));
 }
 
-/// A step without the elements that it read, which may be thousands.
+/// Formats an op without its result elements, of which there may be thousands.
 fn head(step: &Step) -> String {
     match step.result.as_array() {
         Some(elements) => {
@@ -188,9 +188,9 @@ mod tests {
     fn every_mutation_is_found() {
         let check = |last: &[i64], words: &str| violated(check(&some_history(last)), words);
         check(&[1, 2], "lost: 5");
-        check(&[1, 5], "lost: 2"); // of unknown outcome, but it had been read
+        check(&[1, 5], "lost: 2"); // indeterminate, but already read
         check(&[1, 2, 5, 3], "unexpected: 3");
-        check(&[1, 2, 5, 99], "unexpected: nobody added 99");
+        check(&[1, 2, 5, 99], "unexpected: 99 never added");
         check(&[1, 2, 5, 5], "duplicated: 5");
     }
 
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn without_a_read_in_the_end_nothing_is_known() {
-        unknown(check(&sequence(vec![read(&[]), add(1)])), "nobody read after 1");
+        unknown(check(&sequence(vec![read(&[]), add(1)])), "no read after 1");
         unknown(check(&sequence(vec![add(1), add(1), read(&[1])])), "two adds of 1");
         unknown(check(&sequence(vec![])), "nothing");
     }

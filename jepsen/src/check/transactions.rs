@@ -1,6 +1,6 @@
-//! Transactions over several keys are strictly serializable: appends to lists, where each read
-//! shows the order of all earlier appends, and writes to registers. `adya` searches for cycles of
-//! dependencies; here are its input and the meaning of its answer.
+//! Strict serializability checker for multi-key transactions: list-append, where each read reveals
+//! the order of all earlier appends, and read/write registers. The `adya` crate searches for
+//! dependency cycles; this module prepares its input and interprets its report.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -16,21 +16,21 @@ use super::{
 };
 use crate::history::{History, Kind, Nanos, Step};
 
-/// Time to search one group of interdependent transactions for cycles.
+/// Time limit for the cycle search in one group of interdependent transactions.
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// How many kinds of anomalies a proof shows, one of each; a cycle often shows as several kinds.
+/// Maximum number of anomaly types shown, one example each. One cycle often matches several types.
 const SHOWN: usize = 3;
 
-/// Bytes of a proof's text for one anomaly. Lists that are read may have thousands of elements.
+/// Maximum length of one anomaly's text. Reads can return thousands of elements.
 const EXPLANATION_BYTES_MAX: usize = 8 * 1024;
 
-/// Transactions `[["append", "k1", 5], ["r", "k2", [1, 2]]]`.
+/// Checks list-append transactions such as `[["append", "k1", 5], ["r", "k2", [1, 2]]]`.
 pub fn check_append(history: &History) -> Checked {
     check(history, Findings::new("append"), Workload::ListAppend)
 }
 
-/// Transactions `[["w", "k1", 5], ["r", "k2", 7]]`.
+/// Checks register transactions such as `[["w", "k1", 5], ["r", "k2", 7]]`.
 pub fn check_wr(history: &History) -> Checked {
     check(history, Findings::new("wr"), Workload::RwRegister)
 }
@@ -63,13 +63,13 @@ fn check(history: &History, mut findings: Findings, workload: Workload) -> Check
 
 fn cycles(steps: &[Step], workload: Workload, findings: &mut Findings) {
     match adya::History::from_json(&lines(steps)) {
-        Err(error) => findings.unknown(format!("this is no history of transactions: {error}")),
+        Err(error) => findings.unknown(format!("invalid transaction history: {error}")),
         Ok(parsed) => {
             let options = Opts {
                 models: vec!["strict-serializable".into()],
                 timeout: LIMIT,
-                // This is what is claimed: a transaction that reads a key before writing it writes
-                // the next version, and each key's versions are in the order of time.
+                // The server guarantees that writes follow reads within a transaction, and that
+                // each key's version order is consistent with real time.
                 wfr_keys: true,
                 linearizable_keys: true,
                 ..Opts::default()
@@ -79,7 +79,7 @@ fn cycles(steps: &[Step], workload: Workload, findings: &mut Findings) {
     }
 }
 
-/// Whether a step belongs to this workload: question and answer have the same shape.
+/// Returns whether `op` is a well-formed transaction of this workload.
 fn is_transaction(step: &Step, workload: Workload) -> bool {
     let writes = match workload {
         Workload::ListAppend => "append",
@@ -99,7 +99,7 @@ fn is_transaction(step: &Step, workload: Workload) -> bool {
     step.f == "txn" && all_fit(&step.value) && answers
 }
 
-/// Whether the result answers what was asked.
+/// Returns whether the result has the same micro-operations as the request.
 fn same(step: &Step) -> bool {
     let (Some(asked), Some(told)) = (step.value.as_array(), step.result.as_array()) else {
         return false;
@@ -110,9 +110,9 @@ fn same(step: &Step) -> bool {
     asked.len() == told.len() && asked.iter().zip(told).all(same_part)
 }
 
-/// The history as lines of beginnings and ends in the order of time. A step that ends as another
-/// begins is concurrent with it. Step n has the numbers 2n and 2n + 1, and is a process of its own:
-/// the order within a process is that of time anyway.
+/// Renders the history as JSON lines of invocations and completions in time order. Ops that touch
+/// at their boundary are concurrent. Op n gets indexes 2n and 2n + 1 and its own process, since
+/// real-time order subsumes process order.
 fn lines(steps: &[Step]) -> String {
     let mut events: Vec<(Nanos, bool, usize)> = Vec::new();
     for (at, step) in steps.iter().enumerate() {
@@ -137,8 +137,7 @@ fn lines(steps: &[Step]) -> String {
     events.into_iter().map(line).collect::<Vec<String>>().join("\n")
 }
 
-/// All that was to be written to each key, whatever came of it: the values, and the first step that
-/// began to write each.
+/// All attempted writes, whatever their outcome: key, value, and the first op to write that value.
 type Writes<'a> = HashMap<&'a str, HashMap<&'a Value, &'a Step>>;
 
 fn writes(steps: &[Step]) -> Writes<'_> {
@@ -156,7 +155,7 @@ fn parts(transaction: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
     parts.filter_map(|part| Some((part[0].as_str()?, part[1].as_str()?, part.get(2)?)))
 }
 
-/// The values that a transaction read, by key.
+/// Returns the values that a transaction read, by key.
 fn reads(step: &Step) -> impl Iterator<Item = (&str, &[Value])> {
     let reads = parts(&step.result).filter(|(f, ..)| *f == "r");
     reads.map(|(_, key, told)| match told {
@@ -166,19 +165,19 @@ fn reads(step: &Step) -> impl Iterator<Item = (&str, &[Value])> {
     })
 }
 
-/// Every value that was read was being written by then.
+/// Checks that every value read has a write invoked before the read completed.
 fn phantoms(step: &Step, writes: &Writes<'_>, findings: &mut Findings) {
     for (key, values) in reads(step) {
         for value in values {
             let by = writes.get(key).and_then(|values| values.get(value));
             findings.demand(by.is_some_and(|by| by.began <= step.ended), || {
-                format!("nobody had begun to write {value} to {key}: {}", show(step))
+                format!("read unwritten value {value} from {key}: {}", show(step))
             });
         }
     }
 }
 
-/// What was acknowledged before a transaction began is in the lists that it reads.
+/// Checks that each list read contains all appends acknowledged before the transaction began.
 fn lost(step: &Step, writes: &Writes<'_>, findings: &mut Findings) {
     for (key, values) in reads(step) {
         let values: HashSet<&Value> = values.iter().collect();
@@ -186,7 +185,7 @@ fn lost(step: &Step, writes: &Writes<'_>, findings: &mut Findings) {
             let is_due = by.kind == Kind::Ok && by.ended < step.began;
             findings.demand(!is_due || values.contains(value), || {
                 let (by, step) = (show(by), show(step));
-                format!("the acknowledged {value} is not in {key}:\n  {by}\n  {step}")
+                format!("lost append: {value} is not in {key}:\n  {by}\n  {step}")
             });
         }
     }
@@ -212,7 +211,7 @@ fn judge(report: &Report, steps: &[Step], findings: &mut Findings) {
     }
 }
 
-/// One anomaly: its explanation, and the steps that it is made of as they are in the history.
+/// Formats an anomaly with its explanation and the ops involved.
 fn say(kind: &str, anomaly: &Anomaly, steps: &[Step]) -> String {
     let involved = anomaly.ops.iter().filter_map(|index| steps.get(*index as usize / 2));
     let involved: Vec<String> = involved.map(|step| format!("  {}", show(step))).collect();
@@ -229,7 +228,7 @@ mod tests {
     use super::*;
     use crate::check::fixtures::{fail, info, ok, sequence, simulate, unknown, valid, violated};
 
-    /// A transaction from its result; its request is the same without the values that were read.
+    /// Builds a transaction from its result. The request is the result with read values nulled.
     fn txn(told: Value) -> Step {
         let mut asked = told.clone();
         for part in asked.as_array_mut().unwrap().iter_mut().filter(|part| part[0] == "r") {
@@ -285,7 +284,7 @@ mod tests {
         check(4, json!([["r", "a", [1, 2, 4]], ["r", "b", [1]]]), "G1a");
         check(4, json!([["r", "a", [2, 1]], ["r", "b", [1]]]), "incompatible-order");
         check(6, json!([["r", "a", [1, 2, 3, 5, 5]], ["r", "b", [1, 2]]]), "duplicate-elements");
-        // Too early.
+        // Read from the future.
         check(4, json!([["r", "a", [1, 2, 5]], ["r", "b", [1]]]), "incompatible-order");
         check(4, json!([["r", "a", [1, 2, 99]], ["r", "b", [1]]]), "incompatible-order");
         check(1, json!([["append", "a", 2], ["r", "a", [1]], ["append", "b", 1]]), "internal");
@@ -294,13 +293,13 @@ mod tests {
     #[test]
     fn what_nobody_appended_is_found() {
         let phantom = vec![txn(json!([["append", "a", 1]])), txn(json!([["r", "a", [1, 99]]]))];
-        violated(check_append(&sequence(phantom)), "nobody had begun to write 99");
+        violated(check_append(&sequence(phantom)), "unwritten value 99");
         let early = vec![
             txn(json!([["r", "a", [1]]])),
             info("txn", json!([["append", "a", 1]])),
             txn(json!([["r", "a", [1]]])),
         ];
-        violated(check_append(&sequence(early)), "nobody had begun to write 1");
+        violated(check_append(&sequence(early)), "unwritten value 1");
     }
 
     #[test]
@@ -310,15 +309,15 @@ mod tests {
             check_append(&sequence([&first[..], &[txn(json!([["r", "a", last]]))]].concat()))
         };
         valid(check(json!([1, 2])));
-        violated(check(json!([1])), "the acknowledged 2 is not in a");
-        violated(check(json!([2])), "the acknowledged 1 is not in a");
+        violated(check(json!([1])), "lost append: 2 is not in a");
+        violated(check(json!([2])), "lost append: 1 is not in a");
         violated(check(json!([])), "is not in a");
         violated(check(json!(null)), "is not in a");
     }
 
     type Store = HashMap<String, Value>;
 
-    /// Random transactions, one at a time. Written values are unique.
+    /// Generates random, serially executed transactions with unique written values.
     fn random_transactions(seed: u64, writes: &'static str) -> History {
         let asks = |random: &mut rand::rngs::StdRng, at: usize| {
             let parts = (0..random.random_range(1..5)).map(|part| {
@@ -389,8 +388,8 @@ mod tests {
         };
         check(4, json!([["r", "a", 1], ["r", "b", 1]]), "G-single"); // half a transaction
         check(4, json!([["r", "a", 1], ["r", "b", null]]), "cyclic-versions"); // stale
-        check(4, json!([["r", "a", 4], ["r", "b", 1]]), "G1a"); // of what failed
-        check(6, json!([["r", "a", 2], ["r", "b", 2]]), "cyclic-versions"); // back again
+        check(4, json!([["r", "a", 4], ["r", "b", 1]]), "G1a"); // aborted read
+        check(6, json!([["r", "a", 2], ["r", "b", 2]]), "cyclic-versions"); // version regression
         check(6, json!([["r", "a", 3], ["r", "b", 1]]), "cyclic-versions"); // a lost write
         check(1, json!([["w", "a", 2], ["r", "a", 1], ["w", "b", 1]]), "internal");
         check(6, json!([["r", "a", 99], ["r", "b", 2]]), "99");
@@ -409,9 +408,9 @@ mod tests {
     #[test]
     fn what_is_no_history_of_transactions_is_unknown() {
         unknown(check_append(&sequence(vec![])), "");
-        unknown(check_append(&sequence(writes())), "another workload");
-        unknown(check_wr(&sequence(appends())), "another workload");
+        unknown(check_append(&sequence(writes())), "unexpected op");
+        unknown(check_wr(&sequence(appends())), "unexpected op");
         let other = ok("txn", json!([["r", "a", null]]), json!([["r", "b", [1]]]));
-        unknown(check_append(&sequence(vec![other])), "another workload");
+        unknown(check_append(&sequence(vec![other])), "unexpected op");
     }
 }

@@ -1,6 +1,6 @@
-//! What etcd promises of watches, checked for each watch of a run against what happened: ordered,
-//! unique, atomic, reliable, resumable, bookmarkable, filtered, with the previous value, and with
-//! new keys told from changed ones.
+//! Watch checker. Verifies etcd's guarantees (ordered, unique, atomic, reliable, resumable,
+//! bookmarkable) for every stream against the event log, along with filters, `prev_kv`, and creates
+//! versus updates.
 
 use std::collections::BTreeMap;
 
@@ -25,13 +25,13 @@ pub fn check(history: &History) -> Checked {
             let mut verdicts = history.watches.iter().map(|watch| told.check(watch, &mut counted));
             match verdicts.find_map(Result::err) {
                 Some(proof) => Verdict::Violated(proof),
-                None if counted.events == 0 => Verdict::Unknown("nobody saw an event".to_owned()),
+                None if counted.events == 0 => Verdict::Unknown("no events received".to_owned()),
                 None => Verdict::Valid,
             }
         }
     };
     let Counted { streams, events, bookmarks, compacted } = counted;
-    let note = format!("{streams} streams, {bookmarks} bookmarks, {compacted} cut by compaction");
+    let note = format!("{streams} streams, {bookmarks} bookmarks, {compacted} compacted");
     Checked { name: "watch".to_owned(), verdict, checked: events, notes: vec![note] }
 }
 
@@ -43,20 +43,20 @@ struct Counted {
     compacted: u64,
 }
 
-/// Every event that a watch can be sent, in order, with what its key was before.
+/// All events of the run in order, each with the key's previous value.
 struct Told {
     events: Vec<(Event, Option<KeyValue>)>,
 }
 
-/// A stream's progress through the events that it should get.
+/// A stream's position in its expected events.
 struct Reading<'a> {
     watch: &'a Watch,
     expected: Vec<&'a (Event, Option<KeyValue>)>,
-    /// How many of the expected events have come.
+    /// Number of expected events received so far.
     told: usize,
     is_created: bool,
     is_canceled: bool,
-    /// The revision that the last response left unfinished.
+    /// Revision left incomplete by the last fragment.
     fragmented: Option<i64>,
     bookmark: i64,
 }
@@ -96,13 +96,13 @@ impl Told {
                 format!("{place}: {what}\nat {at}: {response:?}\nrequest: {:?}", watch.request)
             };
             if reading.is_canceled {
-                return Err(fault("told after it was canceled".to_owned()));
+                return Err(fault("response after cancellation".to_owned()));
             }
             if response.created {
                 reading.is_created = true;
                 reading.expected = self.expected(&watch.request, response);
             } else if !reading.is_created {
-                return Err(fault("told before it was created".to_owned()));
+                return Err(fault("response before creation".to_owned()));
             }
             reading.is_canceled = response.canceled;
             if response.canceled && response.compact_revision > 0 {
@@ -118,7 +118,7 @@ impl Told {
         Ok(())
     }
 
-    /// The events that a watch should get from its beginning on.
+    /// Returns the events that a watch should receive from its start revision on.
     fn expected(
         &self,
         request: &WatchCreateRequest,
@@ -146,17 +146,17 @@ impl Reading<'_> {
         let header = crate::history::revision(response.header.as_ref());
         for event in &response.events {
             let Some((expected, before)) = self.expected.get(self.told) else {
-                return Err(format!("an event that never happened: {event:?}"));
+                return Err(format!("unexpected event: {event:?}"));
             };
             let bare = Event { prev_kv: None, ..Event::clone(event) };
             if bare != *expected {
-                return Err(format!("told {bare:?}\ninstead of {expected:?}"));
+                return Err(format!("got      {bare:?}\nexpected {expected:?}"));
             }
             if revision(event) > header {
-                return Err(format!("an event of {} under revision {header}", revision(event)));
+                return Err(format!("event at {} exceeds header revision {header}", revision(event)));
             }
             if revision(event) <= self.bookmark {
-                return Err(format!("behind the bookmark {}", self.bookmark));
+                return Err(format!("event at or before bookmark {}", self.bookmark));
             }
             self.check_before(event, before.as_ref())?;
             self.told += 1;
@@ -168,18 +168,18 @@ impl Reading<'_> {
         let kv = event.kv.clone().unwrap_or_default();
         let is_put = event.r#type == EventType::Put as i32;
         if is_put && (kv.create_revision == kv.mod_revision) != before.is_none() {
-            return Err(format!("the key was {before:?} before"));
+            return Err(format!("create revision contradicts previous value {before:?}"));
         }
         match (self.watch.request.prev_kv, &event.prev_kv) {
-            (false, Some(_)) => Err("a previous value that was not asked for".to_owned()),
+            (false, Some(_)) => Err("unrequested prev_kv".to_owned()),
             // The previous value may have been compacted away.
             (_, None) => Ok(()),
             (true, Some(told)) if Some(told) == before => Ok(()),
-            (true, Some(told)) => Err(format!("before it was {told:?} instead of {before:?}")),
+            (true, Some(told)) => Err(format!("prev_kv is {told:?}, expected {before:?}")),
         }
     }
 
-    /// All of a revision comes at once, or in fragments that follow each other.
+    /// Checks that each revision arrives in one response, or in consecutive fragments.
     fn check_whole(&mut self, response: &WatchResponse) -> Result<(), String> {
         let first = response.events.first().map(|event| revision(event));
         if let (Some(open), Some(first)) = (self.fragmented, first)
@@ -191,12 +191,12 @@ impl Reading<'_> {
         let Some(last) = response.events.last().map(|event| revision(event)) else { return Ok(()) };
         self.fragmented = response.fragment.then_some(last);
         if !response.fragment && self.is_cut(last) {
-            return Err(format!("only a part of revision {last}"));
+            return Err(format!("revision {last} is incomplete"));
         }
         Ok(())
     }
 
-    /// Whether what comes next is of the same revision.
+    /// Returns whether the next expected event also belongs to revision `rev`.
     fn is_cut(&self, at: i64) -> bool {
         self.expected.get(self.told).is_some_and(|(next, _)| revision(next) == at)
     }
@@ -206,7 +206,7 @@ impl Reading<'_> {
         if let Some((next, _)) = self.expected.get(self.told)
             && revision(next) <= bookmark
         {
-            return Err(format!("a bookmark before {next:?} was told"));
+            return Err(format!("bookmark skips undelivered event {next:?}"));
         }
         self.bookmark = self.bookmark.max(bookmark);
         Ok(())

@@ -1,12 +1,12 @@
-//! Is there an order of the operations in which each has the answer that it got, and in which none
-//! comes before one that was over when it began? The search of Wing and Gong with Lowe's memory of
-//! configurations; it trusts no revision.
+//! Linearizability checker: the Wing and Gong search with Lowe's configuration cache (WGL). It
+//! looks for an order that matches every result and respects real time, without trusting revisions.
 //!
-//! Three things keep the search small. A read that fits is put next at once: whatever order there
-//! is, it may as well stand here. An operation of unknown outcome is only put where it makes a
-//! difference to the one after it, since it may also have had no effect. And a configuration is
-//! given up when one with the same operations done, the same state, and fewer unknown ones used up
-//! was tried already.
+//! Three optimizations prune the search:
+//! - A read that matches the state is linearized immediately, which never rules out a valid order.
+//! - An indeterminate operation is placed only where it affects the next one, since it may also
+//!   have had no effect.
+//! - A configuration is skipped if one with the same completed operations and state, and a subset
+//!   of its indeterminate operations, was already tried.
 
 mod search;
 
@@ -16,23 +16,23 @@ use search::Search;
 
 use crate::history::Nanos;
 
-/// What operations do to one object, one at a time.
+/// Sequential specification of an object.
 pub trait Model {
-    /// What was asked together with what was answered.
+    /// An invocation together with its result.
     type Operation: Clone + Debug + PartialEq;
     type State: Clone + Debug + Eq + Hash;
 
     fn initial(&self) -> Self::State;
 
-    /// The state after it; `None` if this state rules out its answer. For an operation of unknown
-    /// outcome: the state after its effect, `None` if it has none in this state.
+    /// Returns the next state, or `None` if `state` contradicts the operation's result. For an
+    /// indeterminate operation, returns `None` if it has no effect in `state`.
     fn apply(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 
-    /// Whether it changes none of the states that it fits.
+    /// Returns whether the operation never changes the state.
     fn is_read(&self, operation: &Self::Operation) -> bool;
 }
 
-/// An operation and when it was.
+/// An operation with its invocation and completion times.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Timed<Operation> {
     pub operation: Operation,
@@ -44,26 +44,26 @@ pub struct Timed<Operation> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Linearizable,
-    /// Neither could be shown within the limits; with the reason.
+    /// Undecided within the limits. Holds the reason.
     Unknown(String),
     Violated(Proof),
 }
 
-/// Why there is no such order. The numbers are places among the operations that were given.
+/// Evidence that no linearization exists. Numbers are indexes into the input operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
-    /// The longest order that was found.
+    /// The longest linearizable prefix found.
     pub longest: Vec<usize>,
-    /// The state after it.
+    /// The state after that prefix.
     pub state: String,
-    /// The operation that had to come next, because it was over first.
+    /// The earliest-completing operation that could not be linearized.
     pub stuck: usize,
-    /// All operations of known outcome that could have come next by their times: none fits, or
-    /// what fits leads no further.
+    /// All completed operations that real-time order allows next. Each is illegal or leads to a
+    /// dead end.
     pub next: Vec<usize>,
 }
 
-/// Looks for such an order for at most `limit`.
+/// Searches for a linearization for at most `limit`.
 pub fn linearize<M: Model>(
     model: &M,
     operations: &[Timed<M::Operation>],

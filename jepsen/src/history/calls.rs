@@ -1,4 +1,4 @@
-//! Requests and answers of every kind that a run sends.
+//! Enums over all request and response types used by the workloads.
 
 use base::proto::{
     etcdserverpb::{
@@ -31,7 +31,7 @@ macro_rules! kinds {
         }
 
         impl Request {
-            /// Its kind, as it is named here.
+            /// Returns the variant name.
             pub fn kind(&self) -> &'static str {
                 match self {
                     $(Request::$kind(_) => stringify!($kind)),*
@@ -93,7 +93,7 @@ kinds! {
 }
 
 impl Answer {
-    /// The revision that the answer's header gives; 0 without one.
+    /// Returns the header's revision, or 0 if there is no header.
     pub fn revision(&self) -> i64 {
         super::revision(self.header())
     }

@@ -1,5 +1,5 @@
-//! A history as a file of JSON lines. Each line is one object with its kind as the only field; a
-//! step's fields have Jepsen's names.
+//! Reads and writes a history as JSON lines. Each line is an object whose only key is the record
+//! type. Op fields use Jepsen's names.
 
 use std::{
     fs::File,
@@ -25,7 +25,8 @@ enum Line {
 }
 
 impl History {
-    /// # Errors The file can't be written.
+    /// # Errors
+    /// Fails if the file cannot be written.
     pub fn write(&self, path: &Path) -> Result<()> {
         let file = File::create(path).with_context(|| path.display().to_string())?;
         let mut file = BufWriter::new(file);
@@ -43,7 +44,8 @@ impl History {
         file.flush().with_context(|| path.display().to_string())
     }
 
-    /// # Errors The file can't be read, or a line is malformed; the line is named.
+    /// # Errors
+    /// Fails if the file cannot be read, or with the line number if a line is malformed.
     pub fn read(path: &Path) -> Result<History> {
         let file = File::open(path).with_context(|| path.display().to_string())?;
         let mut history = History::default();

@@ -1,4 +1,4 @@
-//! Messages of the protocol in a history's file: exact as base64, and as text for people.
+//! Serde adapter for protobuf messages: base64 for exact round trips, plus debug text for reading.
 
 use std::fmt::Debug;
 
@@ -36,7 +36,7 @@ pub(super) fn deserialize<'de, M: Message + Default, D: Deserializer<'de>>(
     read(&Written::deserialize(deserializer)?)
 }
 
-/// Messages, each with the time of its arrival.
+/// Adapter for lists of timestamped messages.
 pub(super) mod timed {
     use super::{
         Debug, Deserialize, Deserializer, Message, Serialize, Serializer, Written, read, write,

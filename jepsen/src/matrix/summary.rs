@@ -1,4 +1,4 @@
-//! What is kept of every run of a matrix, and the summaries of all: `RESULTS.md` and an index page.
+//! Saved results of matrix cells, and their Markdown and HTML summaries.
 
 mod markdown;
 mod page;
@@ -20,10 +20,10 @@ use crate::{
 pub use markdown::results_markdown;
 pub use page::index_html;
 
-/// A finished run. One JSON file each, named by [`Cell::file_name`].
+/// Result of one run, saved as a JSON file named by [`Cell::file_name`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Cell {
-    /// "orrery" or "etcd", with the version that it reports.
+    /// "orrery" or "etcd", with its reported version.
     pub server: String,
     pub workload: String,
     pub nemesis: String,
@@ -32,22 +32,22 @@ pub struct Cell {
     pub duration_s: f64,
     pub verdict: Standing,
     pub checked: Vec<Checked>,
-    /// Operations of the workload.
+    /// Workload operation counts.
     pub steps: Counts,
-    /// Requests on the wire.
+    /// Number of RPCs.
     pub calls: u64,
     pub leaders_lost: u64,
     pub faults: Vec<CellFault>,
-    /// Latency of the operations that were ok; `None` if none was.
+    /// Latency of successful operations, or `None` if there were none.
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
-    /// Operations per second that were ok.
+    /// Successful operations per second.
     pub throughput: f64,
-    /// Wall clock at the beginning, in RFC 3339.
+    /// Start time in RFC 3339 format.
     pub began_at: String,
-    /// The commit that was tested, as git names it.
+    /// Git commit under test.
     pub commit: String,
-    /// Address of the run's report, relative to the index; empty where it was not kept.
+    /// Report URL relative to the index. Empty if the report was not kept.
     #[serde(default)]
     pub report: String,
 }
@@ -61,22 +61,22 @@ pub enum Standing {
     Valid,
 }
 
-/// What a fault did to availability.
+/// Availability impact of one fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CellFault {
     pub name: String,
-    /// From its end to the next acknowledged write; `None` when there was none in time.
+    /// Time from healing to the next acknowledged write, or `None` on timeout.
     pub recovery_s: Option<f64>,
-    /// The longest time in which no client got an answer, in seconds.
+    /// Longest gap between responses, in seconds.
     #[serde(default)]
     pub outage_s: f64,
     pub hit_leader: bool,
-    /// Whether anything shows that it took effect.
+    /// Whether there is evidence that the fault took effect.
     pub took_effect: bool,
 }
 
 impl Standing {
-    /// One word for it, which is also its class in the style.
+    /// Returns the lowercase name, which is also the CSS class.
     pub fn word(self) -> &'static str {
         match self {
             Standing::Violated => "violated",
@@ -109,7 +109,7 @@ impl From<&Fault> for CellFault {
 }
 
 impl Cell {
-    /// What is kept of a run of the server at `commit`.
+    /// Summarizes a run of the server at `commit`.
     pub fn from(history: &History, checked: &[Checked], commit: &str) -> Cell {
         let run = &history.run;
         let operations = operations(history);
@@ -141,7 +141,7 @@ impl Cell {
         }
     }
 
-    /// "orrery-register-kill-7-3.json": the same for a run that is done again.
+    /// Returns a name like "orrery-register-kill-7-3.json", which is stable across reruns.
     pub fn file_name(&self) -> String {
         let server = if self.is_etcd() { "etcd" } else { "orrery" };
         let plain = |text: &str| text.replace(|it: char| !it.is_ascii_alphanumeric(), "_");
@@ -149,7 +149,7 @@ impl Cell {
         format!("{server}-{workload}-{nemesis}-{}-{}.json", self.seed, self.members)
     }
 
-    /// Writes it into `directory`: all of it or nothing, even if this process is killed meanwhile.
+    /// Writes the cell to `dir`, atomically with respect to process crashes.
     pub fn write(&self, directory: &Path) -> io::Result<PathBuf> {
         fs::create_dir_all(directory)?;
         let path = directory.join(self.file_name());
@@ -159,7 +159,7 @@ impl Cell {
         Ok(path)
     }
 
-    /// Every cell in `directory`, by the names of their files; none where there is no directory.
+    /// Reads all cells in `dir`, sorted by file name. A missing directory yields no cells.
     pub fn read_all(directory: &Path) -> io::Result<Vec<Cell>> {
         let entries = match fs::read_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -176,12 +176,12 @@ impl Cell {
         cells.iter().map(read).collect()
     }
 
-    /// Whether it is a reference: a run of etcd.
+    /// Returns whether this is an etcd reference run.
     pub fn is_etcd(&self) -> bool {
         self.server.starts_with("etcd")
     }
 
-    /// The checkers that were not satisfied, with their reasons; the worst first.
+    /// Returns the checkers that did not pass, with their reasons, worst first.
     fn reasons(&self) -> Vec<(&str, &'static str, &str)> {
         let mut reasons: Vec<_> = self
             .checked
@@ -197,7 +197,7 @@ impl Cell {
     }
 }
 
-/// The cells by verdict, the worst first, and then by name.
+/// Sorts cells by verdict, worst first, then by name.
 fn sorted(cells: &[Cell]) -> Vec<&Cell> {
     let mut cells: Vec<_> = cells.iter().collect();
     cells.sort_by(|one, other| {
@@ -208,7 +208,7 @@ fn sorted(cells: &[Cell]) -> Vec<&Cell> {
     cells
 }
 
-/// How many cells of ours there are of each standing.
+/// Cell counts by verdict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Tally {
     valid: usize,
@@ -248,21 +248,21 @@ impl Tally {
     }
 }
 
-/// How a cell recovered from the faults of one name.
+/// Recovery statistics of one fault type in one cell.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Recovery {
     times: usize,
-    /// How often it did not in time.
+    /// Number of recoveries that timed out.
     never: usize,
     /// Median and longest recovery, in seconds.
     p50: Option<f64>,
     max: Option<f64>,
-    /// The longest time in which no client got an answer, in seconds.
+    /// Longest gap between responses, in seconds.
     outage: f64,
 }
 
 impl Recovery {
-    /// `None` when there was no such fault.
+    /// Returns `None` if the cell has no such fault.
     fn of(cell: &Cell, fault: &str) -> Option<Recovery> {
         let those: Vec<_> = cell.faults.iter().filter(|one| one.name == fault).collect();
         let mut seconds: Vec<_> = those.iter().filter_map(|one| one.recovery_s).collect();
@@ -278,7 +278,7 @@ impl Recovery {
     }
 }
 
-/// Our recovery from one fault in one cell, next to etcd's in the matching cell.
+/// Recovery from one fault type in an Orrery cell and in the matching etcd cell.
 struct Compared<'a> {
     cell: &'a Cell,
     fault: &'a str,
@@ -286,7 +286,7 @@ struct Compared<'a> {
     etcd: Option<Recovery>,
 }
 
-/// One for every fault of every cell of ours; those with a reference first.
+/// Returns one comparison per fault type and Orrery cell, those with an etcd reference first.
 fn compared(cells: &[Cell]) -> Vec<Compared<'_>> {
     let mut compared = Vec::new();
     for cell in sorted(cells).into_iter().filter(|cell| !cell.is_etcd()) {

@@ -1,4 +1,4 @@
-//! Faults of disks: power lost, full, slow, dead, and bytes that are not what was written.
+//! Disk faults: power loss, full, slow or failed disks, and file corruption.
 
 use std::{
     fs::{self, OpenOptions},
@@ -14,16 +14,16 @@ use tokio::time::sleep;
 use super::{Breaker, Broken, Nemesis, START_DEADLINE};
 use crate::{admin, history::MemberIndex};
 
-/// Room that a full disk leaves.
+/// Free space left on a full disk.
 const BYTES_LEFT: u64 = 64 << 10;
 
-/// Writes per second of a slow disk.
+/// Write IOPS of a slow disk.
 const WRITES: std::ops::Range<u32> = 10..60;
 
-/// How long clients use a member that has started with a damaged file.
+/// Time for which a member that started with a corrupt file serves clients.
 const SERVES_DAMAGED: Duration = Duration::from_secs(3);
 
-/// Longer than a member takes to notice that its disk is gone.
+/// Time allowed for a member to notice a failed disk.
 const NOTICE: Duration = Duration::from_secs(2);
 
 impl Breaker {
@@ -39,7 +39,7 @@ impl Breaker {
         let (detail, evidence) = match nemesis {
             Nemesis::Power | Nemesis::PowerAll => {
                 self.cluster.lose_power(&members)?;
-                ("lost power".to_owned(), Some("disks shut down and mounted again".to_owned()))
+                ("lost power".to_owned(), Some("disks shut down and remounted".to_owned()))
             }
             Nemesis::DiskFull => {
                 for at in &members {
@@ -82,19 +82,19 @@ impl Breaker {
                 Nemesis::DiskFull => self.cluster.world.disks[*at].empty()?,
                 Nemesis::DiskSlow => self.cluster.world.disks[*at].throttle(0)?,
                 _ => {
-                    // A member whose disk is gone has to end; an idle one has not noticed.
+                    // A member must exit when its disk fails, but an idle one may not notice.
                     sleep(NOTICE).await;
                     self.cluster.kill(*at);
                     self.cluster.world.disks[*at].restore_power()?;
                 }
             }
         }
-        // A member may end when it can't write.
+        // A member may have exited on a write failure.
         self.restart(&broken.members).await
     }
 
-    /// Kills a member, and flips a bit of its data or cuts a file short. It must then serve
-    /// correctly or refuse to start; if it refuses, it gets its data back.
+    /// Kills a member, backs up its data, then flips a bit or truncates a file. The member must
+    /// then either serve correctly or refuse to start.
     fn corrupt(&mut self, at: MemberIndex) -> Result<(String, Option<String>)> {
         self.cluster.kill(at);
         let directory = self.cluster.world.disks[at].path().join("data");
@@ -103,7 +103,7 @@ impl Breaker {
         let mut files = Vec::new();
         list(&directory, &mut files)?;
         files.retain(|file| fs::metadata(file).is_ok_and(|found| found.len() > 0));
-        let file = files.choose(&mut self.random).context("a member has files")?.clone();
+        let file = files.choose(&mut self.random).context("no data files")?.clone();
         let length = fs::metadata(&file)?.len();
         let place = self.random.random_range(0..length);
         let cuts = self.random.random_bool(0.3);
@@ -117,13 +117,13 @@ impl Breaker {
             data.write_all_at(&byte, place)?;
         }
         let name = file.strip_prefix(&directory).unwrap_or(&file).display().to_string();
-        let what = if cuts { "cut short at" } else { "a bit flipped at" };
-        Ok((format!("{name} {what} {place}"), Some("the file is changed".to_owned())))
+        let what = if cuts { "truncated at" } else { "bit flipped at" };
+        Ok((format!("{name} {what} {place}"), Some("the file was modified".to_owned())))
     }
 
-    /// A member with wrong bytes may refuse to start, and then has its old data back. Otherwise it
-    /// serves for a while, which the checkers judge, and is replaced: it may stop whenever it reads
-    /// the damage, and may have promised things that its old data do not know.
+    /// Starts a corrupted member. If it refuses to start, its backup is restored. Otherwise it
+    /// serves clients for a while and is then replaced: it may exit whenever it reads the
+    /// corruption, and its backup may lack votes or entries it has since acknowledged.
     pub(super) async fn start_corrupted(&mut self, at: MemberIndex) -> Result<Option<String>> {
         self.cluster.start(at)?;
         match self.cluster.ready(at, START_DEADLINE).await {
@@ -138,8 +138,8 @@ impl Breaker {
         Ok(self.replace(at).await?.evidence)
     }
 
-    /// Notes what the end of the run would have shown of a damaged member. It may refuse to answer,
-    /// or stop with an error; it may not crash, or hold other keys than its neighbour.
+    /// Runs the end-of-run checks on a corrupted member before it is replaced. It may reject
+    /// requests or exit with an error, but must not crash or diverge from its peer.
     async fn examine(&mut self, at: MemberIndex) {
         let neighbour = (at + 1) % self.cluster.size();
         let difference = async {
@@ -156,7 +156,7 @@ impl Breaker {
         ending.ended_alone.extend(crash.map(|status| (at, status)));
     }
 
-    /// Starts a member on the data that it had before they were damaged.
+    /// Restarts a member from the backup taken before the corruption.
     async fn restore(&mut self, at: MemberIndex) -> Result<Option<String>> {
         self.cluster.kill(at);
         let disk = self.cluster.world.disks[at].path();
@@ -164,7 +164,7 @@ impl Breaker {
         fs::remove_dir_all(&directory)?;
         fs::rename(&kept, &directory)?;
         self.restart(&[at]).await?;
-        Ok(Some("it refused to start".to_owned()))
+        Ok(Some("the member refused to start".to_owned()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A member is taken out, loses everything, and comes back as a new one.
+//! Membership nemesis: removes a member, wipes it, and re-adds it with a new ID.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::{admin, history::MemberIndex};
 const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
 
 impl Breaker {
-    /// All of it happens while clients work; when it is over the cluster is as large as before.
+    /// Replaces a member under load. The cluster ends at its original size.
     pub(super) async fn replace(&mut self, at: MemberIndex) -> Result<Broken> {
         let others: Vec<_> = self.cluster.all().into_iter().filter(|other| *other != at).collect();
         let through = admin::some_leader(&self.cluster.all(), START_DEADLINE).await?;
         let through = if through == at { others[0] } else { through };
         let members = admin::members(through).await.context("member list")?;
         let name = format!("m{at}");
-        let id = members.iter().find(|member| member.name == name).context("it is listed")?.id;
+        let id = members.iter().find(|member| member.name == name).context("not a member")?.id;
         admin::remove(through, id, CHANGE_DEADLINE).await.context("member remove")?;
         self.cluster.kill(at);
         let through = admin::some_leader(&others, START_DEADLINE).await?;
@@ -36,7 +36,7 @@ impl Breaker {
             members: vec![at],
             detail: format!("{at} removed, wiped, added as a learner {id:x} and promoted"),
             quorum_lives: true,
-            evidence: Some("the member has a new id and votes".to_owned()),
+            evidence: Some("the member is a voter with a new ID".to_owned()),
         })
     }
 }

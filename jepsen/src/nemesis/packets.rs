@@ -1,4 +1,4 @@
-//! Network faults that let packets through, if only some, late, twice or out of order.
+//! Packet faults: loss, delay, duplication, reordering and bandwidth limits.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Each way between members, in rough weather.
+/// One-way peer delay under the `rough` nemesis.
 const ROUGH_DELAY: Duration = Duration::from_millis(10);
 
 impl Breaker {
@@ -41,7 +41,7 @@ impl Breaker {
             Nemesis::Reorder => {
                 let jitter = Duration::from_millis(self.random.random_range(10..100));
                 self.queue(Treatment { jitter, ..Treatment::default() })?;
-                (all, format!("up to {jitter:?} of delay, each packet its own"))
+                (all, format!("random per-packet delay of up to {jitter:?}"))
             }
             Nemesis::Rough => {
                 let jitter = ROUGH_DELAY / 5;
@@ -49,12 +49,12 @@ impl Breaker {
                 let weather = Weather { queued: true, ..self.lossy(1) };
                 self.cluster.world.network.set(&weather)?;
                 self.busy = Some(Busy::start()?);
-                (all, "20 % jitter, 1 % loss, busy processors".to_owned())
+                (all, "20 % jitter, 1 % loss, CPU load".to_owned())
             }
             _ => {
                 let twice_percent = self.random.random_range(5..50);
                 self.queue(Treatment { twice_percent, ..Treatment::default() })?;
-                (all, format!("{twice_percent} % of packets between members twice"))
+                (all, format!("{twice_percent} % of peer packets duplicated"))
             }
         };
         let shaped = nemesis == Nemesis::Bandwidth;
@@ -68,7 +68,7 @@ impl Breaker {
         Ok((self.cluster.all(), format!("{percent} % of packets between members lost")))
     }
 
-    /// Loses this percentage of the packets between members.
+    /// Returns rules that drop `percent` of peer packets.
     fn lossy(&self, percent: u32) -> Weather {
         let all = self.cluster.all();
         let pairs = all.iter().flat_map(|one| all.iter().map(move |other| (*one, *other)));
@@ -91,6 +91,6 @@ impl Breaker {
             self.cluster.world.network.limit(*at, None)?;
         }
         let handled = self.packets.take().map_or(0, |packets| packets.handled());
-        Ok((handled > 0).then(|| format!("{handled} packets came by")))
+        Ok((handled > 0).then(|| format!("{handled} packets processed")))
     }
 }

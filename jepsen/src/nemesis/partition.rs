@@ -1,4 +1,4 @@
-//! Faults of the network that stop packets altogether.
+//! Network partitions and connection resets.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     world::{Network, Side, Weather},
 };
 
-/// Times that a flapping network is cut.
+/// Number of partitions in one flapping fault.
 const FLAPS: u32 = 6;
 
 impl Breaker {
@@ -23,16 +23,16 @@ impl Breaker {
         let broken = match nemesis {
             Nemesis::PartitionLeader => {
                 let one = led.unwrap_or(members[0]);
-                self.apart(&[one], "the leader from the others")?
+                self.apart(&[one], "leader isolated")?
             }
             Nemesis::PartitionFollower | Nemesis::Lag => {
                 let followers: Vec<_> = members.iter().filter(|at| Some(**at) != led).collect();
                 let one = followers.first().map_or(members[0], |at| **at);
-                self.apart(&[one], "a follower from the others")?
+                self.apart(&[one], "follower isolated")?
             }
             Nemesis::PartitionHalves => {
                 let half = members[..self.cluster.size() / 2].to_vec();
-                self.apart(&half, "two halves from each other")?
+                self.apart(&half, "split into halves")?
             }
             Nemesis::PartitionRing => self.ring(&members)?,
             Nemesis::PartitionBridge => self.bridge(&members)?,
@@ -56,15 +56,15 @@ impl Breaker {
         })
     }
 
-    /// Each member reaches only its two neighbours: there is a majority around each member, and no
-    /// two see the same one.
+    /// Majorities ring: each member reaches only its two neighbours, so each sees a different
+    /// majority.
     fn ring(&mut self, order: &[MemberIndex]) -> Result<Broken> {
         let mut cut = BTreeSet::new();
         let size = order.len();
         for (place, at) in order.iter().enumerate() {
             for (other_place, other) in order.iter().enumerate() {
                 let apart = (place + size - other_place) % size;
-                // Of three, all are neighbours: then one link is cut.
+                // With 3 members all are neighbours, so cut one link instead.
                 let is_cut = if size > 3 {
                     apart > 1 && apart < size - 1
                 } else {
@@ -79,13 +79,13 @@ impl Breaker {
         Ok(Broken {
             members: order.to_vec(),
             detail: format!("a ring {order:?}"),
-            // Some member reaches a quorum, but there is no telling which.
+            // Some member can reach a quorum, but it is not known which.
             quorum_lives: false,
             evidence: None,
         })
     }
 
-    /// Two groups, connected only by one member in the middle.
+    /// Splits the cluster into two groups connected only through one member.
     fn bridge(&mut self, order: &[MemberIndex]) -> Result<Broken> {
         let half = (order.len() - 1) / 2;
         let (left, right) = (&order[1..=half], &order[half + 1..]);
@@ -93,13 +93,13 @@ impl Breaker {
         self.cluster.world.network.set(&Weather { cut, ..Weather::default() })?;
         Ok(Broken {
             members: order.to_vec(),
-            detail: format!("{left:?} and {right:?} meet at {} only", order[0]),
+            detail: format!("{left:?} and {right:?} bridged by {}", order[0]),
             quorum_lives: false,
             evidence: None,
         })
     }
 
-    /// A member that the others hear, or that hears the others, but not both.
+    /// Drops either the inbound or the outbound peer traffic of one member.
     fn one_way(&mut self, led: Option<MemberIndex>) -> Result<Broken> {
         let one = self.one(led);
         let deaf = self.random.random_bool(0.5);
@@ -110,7 +110,7 @@ impl Breaker {
         });
         let cut = cut.collect();
         self.cluster.world.network.set(&Weather { cut, ..Weather::default() })?;
-        let how = if deaf { "hears nobody" } else { "is heard by nobody" };
+        let how = if deaf { "cannot receive" } else { "cannot send" };
         Ok(Broken {
             members: vec![one],
             detail: format!("{one} {how}"),
@@ -119,8 +119,9 @@ impl Breaker {
         })
     }
 
-    /// The new leader need not wait for the old one's lease to end, and the old one does not hear
-    /// of the change: it must not answer reads from what it knows.
+    /// Transfers leadership while dropping the old leader's inbound traffic. The new leader does
+    /// not wait for the leader lease to expire, so the old one must not serve reads from stale
+    /// state.
     pub(super) async fn hand_over_deaf(&mut self, led: Option<MemberIndex>) -> Result<Broken> {
         let all = self.cluster.all();
         let from = match led {
@@ -131,13 +132,13 @@ impl Breaker {
         let others = all.iter().filter(|at| **at != from);
         let cut = others.map(|other| (Side::Member(*other), Side::Member(from))).collect();
         self.cluster.world.network.set(&Weather { cut, ..Weather::default() })?;
-        // The old leader may never learn that it worked.
+        // Do not await: the old leader may never learn the outcome.
         tokio::spawn(async move {
             let _ = admin::move_leader(from, to).await;
         });
         Ok(Broken {
             members: vec![from],
-            detail: format!("{from} hears nobody, and hands over to {to}"),
+            detail: format!("{from} cannot receive and transfers leadership to {to}"),
             quorum_lives: false,
             evidence: None,
         })
@@ -150,13 +151,13 @@ impl Breaker {
         self.cluster.world.network.set(&Weather { cut, ..Weather::default() })?;
         Ok(Broken {
             members: vec![one],
-            detail: format!("clients do not reach {one}"),
+            detail: format!("clients cannot reach {one}"),
             quorum_lives: true,
             evidence: None,
         })
     }
 
-    /// Every connection between members is reset whenever it carries something.
+    /// Resets every peer connection that carries traffic.
     fn reset(&mut self) -> Result<Broken> {
         let all = self.cluster.all();
         let reset = Network::between(&all, &all).into_iter().filter(|(one, other)| one != other);
@@ -170,7 +171,7 @@ impl Breaker {
         })
     }
 
-    /// Cut, mended, cut: faster than members can settle.
+    /// Partitions and heals one member repeatedly, faster than the cluster can stabilize.
     pub(super) async fn flap(&mut self, led: Option<MemberIndex>) -> Result<Broken> {
         let one = self.one(led);
         let mut stopped = 0;
@@ -183,16 +184,16 @@ impl Breaker {
         }
         Ok(Broken {
             members: vec![one],
-            detail: format!("{one} cut off {FLAPS} times"),
+            detail: format!("{one} partitioned {FLAPS} times"),
             quorum_lives: true,
-            evidence: (stopped > 0).then(|| format!("{stopped} packets stopped")),
+            evidence: (stopped > 0).then(|| format!("{stopped} packets dropped")),
         })
     }
 
-    /// Takes all rules away, and says how many packets they stopped.
+    /// Removes all network rules and reports how many packets they dropped.
     pub(super) fn clear_the_air(&mut self) -> Result<Option<String>> {
         let stopped = self.cluster.world.network.stopped()?;
         self.cluster.world.network.set(&Weather::default())?;
-        Ok((stopped > 0).then(|| format!("{stopped} packets stopped")))
+        Ok((stopped > 0).then(|| format!("{stopped} packets dropped")))
     }
 }

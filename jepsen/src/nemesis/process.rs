@@ -1,4 +1,4 @@
-//! Faults of processes: killed, stopped, frozen, with a wrong clock; and what operators do to them.
+//! Process faults (kill, stop, pause, clock skew) and admin operations.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::{Breaker, Broken, Nemesis, START_DEADLINE, within};
 use crate::{admin, history::MemberIndex};
 
-/// The most that a wall clock is set wrong, in seconds, either way.
+/// Maximum wall clock skew in either direction.
 const CLOCK_SHIFT_SECS: i64 = 3_600;
 
 const TRANSFERS: usize = 5;
@@ -42,7 +42,7 @@ impl Breaker {
         Broken {
             quorum_lives: members.len() < self.cluster.size().div_ceil(2),
             detail: format!("SIGKILL to {members:?}"),
-            evidence: Some(format!("{} processes ended", members.len())),
+            evidence: Some(format!("{} processes killed", members.len())),
             members,
         }
     }
@@ -54,7 +54,7 @@ impl Breaker {
             members: vec![at],
             detail: format!("SIGTERM to {at}"),
             quorum_lives: self.cluster.size() > 2,
-            evidence: Some("the process ended in order".to_owned()),
+            evidence: Some("the process exited cleanly".to_owned()),
         })
     }
 
@@ -64,12 +64,12 @@ impl Breaker {
         Broken {
             detail: format!("SIGSTOP to {members:?}"),
             quorum_lives: true,
-            evidence: Some(format!("{} processes frozen", members.len())),
+            evidence: Some(format!("{} processes paused", members.len())),
             members,
         }
     }
 
-    /// Each member's clock is wrong in its own way.
+    /// Skews each member's clock by an independent offset.
     fn shift_clocks(&mut self) -> Result<Broken> {
         let mut shifts = Vec::new();
         for at in self.cluster.all() {
@@ -81,7 +81,7 @@ impl Breaker {
             members: self.cluster.all(),
             detail: format!("wall clocks off by {shifts:?} s"),
             quorum_lives: true,
-            evidence: Some("the members' log lines are dated so".to_owned()),
+            evidence: Some("log timestamps are skewed".to_owned()),
         })
     }
 
@@ -93,9 +93,9 @@ impl Breaker {
         }
         Ok(Broken {
             members: self.cluster.all(),
-            detail: "each stopped and started in turn".to_owned(),
+            detail: "rolling restart".to_owned(),
             quorum_lives: self.cluster.size() > 2,
-            evidence: Some("each process ended in order".to_owned()),
+            evidence: Some("each process exited cleanly".to_owned()),
         })
     }
 
@@ -118,7 +118,7 @@ impl Breaker {
         }
     }
 
-    /// What an operator's scripts do, while clients work.
+    /// Defragments a member and takes a snapshot, under load.
     async fn maintain(&mut self) -> Broken {
         let at = self.random.random_range(0..self.cluster.size());
         let mut done = Vec::new();
@@ -129,14 +129,14 @@ impl Breaker {
         });
         let read = within(OPERATORS_PATIENCE, admin::snapshot(at)).await;
         done.push(match &read {
-            Ok(bytes) => format!("a snapshot of {bytes} bytes read"),
+            Ok(bytes) => format!("read a snapshot of {bytes} bytes"),
             Err(error) => format!("snapshot: {error:#}"),
         });
         Broken {
             members: vec![at],
             detail: done.join("; "),
             quorum_lives: true,
-            evidence: (defragmented.is_ok() || read.is_ok()).then(|| "it was carried out".into()),
+            evidence: (defragmented.is_ok() || read.is_ok()).then(|| "request succeeded".into()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What clients were told instead of an answer, and how often.
+//! Report section: client errors by frequency.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -13,9 +13,9 @@ use crate::{
     stats::seconds,
 };
 
-/// Most rows; rarer messages are only counted.
+/// Maximum number of rows. Rarer messages are only counted.
 const MOST: usize = 60;
-/// Most characters of a message.
+/// Maximum length of a message.
 const MESSAGE: usize = 400;
 
 struct Told {
@@ -24,7 +24,7 @@ struct Told {
     last: Nanos,
 }
 
-/// Whether the operation certainly had no effect, the code, the message.
+/// Whether the error is definite, its code, and its message.
 type Error<'a> = (bool, &'a str, &'a str);
 
 pub(super) fn write(html: &mut String, history: &History) {
@@ -36,7 +36,7 @@ pub(super) fn write(html: &mut String, history: &History) {
         let certain = step.kind == crate::history::Kind::Fail;
         ((certain, "", step.error.as_str()), step.ended)
     });
-    // Steps repeat what their calls were told.
+    // Ops repeat the errors of their calls, so use only one of the two.
     let all: Vec<_> = match history.calls.is_empty() {
         true => steps.collect(),
         false => calls.collect(),
@@ -48,7 +48,7 @@ pub(super) fn write(html: &mut String, history: &History) {
         told.last = told.last.max(at);
     }
     if told.is_empty() {
-        html.push_str("<p>There were none.</p></section>\n");
+        html.push_str("<p>No errors.</p></section>\n");
         return;
     }
     let mut all: Vec<_> = told.iter().collect();
@@ -85,7 +85,7 @@ fn row((certain, code, message): &Error<'_>, told: &Told) -> Vec<String> {
     let at = |nanos| format!("{:.1} s", seconds(nanos));
     vec![
         grouped(told.count),
-        if *certain { "none" } else { "nobody knows" }.to_owned(),
+        if *certain { "none" } else { "unknown" }.to_owned(),
         escape(code),
         escape(&shorten(message, MESSAGE)),
         at(told.first),

@@ -1,4 +1,4 @@
-//! What was broken: bands behind the plots, and a table.
+//! Report section: fault bands behind the plots, and the fault table.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ use crate::{
     stats::{self, seconds},
 };
 
-/// What kind of thing was broken. Each has a lane and a colour of its own, as in Jepsen.
+/// Fault category. Each has its own lane and colour, as in Jepsen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Family {
     Process,
@@ -44,7 +44,7 @@ impl Family {
         Family::Other,
     ];
 
-    /// The first family with a beginning of one of the words in the fault's name.
+    /// Returns the first family with a prefix that matches a word in the fault's name.
     fn of(name: &str) -> Family {
         let name = name.to_lowercase();
         let words: Vec<_> = name.split(|it: char| !it.is_ascii_alphanumeric()).collect();
@@ -116,13 +116,13 @@ impl Family {
         Family::ALL.iter().position(|family| *family == self).unwrap_or(LANES - 1)
     }
 
-    /// Whether it is over as soon as it is done: a line, not a band.
+    /// Returns whether the fault is instantaneous, and so drawn as a line instead of a band.
     fn is_moment(self) -> bool {
         matches!(self, Family::Compact | Family::Defragment)
     }
 }
 
-/// The faults of a run behind its plots; the legend names only those that occurred.
+/// Builds the plot backdrop for a run's faults. The legend lists only faults that occurred.
 pub(crate) fn backdrop(history: &History) -> Backdrop {
     let mut backdrop = Backdrop::default();
     let mut names: Vec<(Family, Vec<&str>)> = Vec::new();
@@ -143,7 +143,7 @@ pub(crate) fn backdrop(history: &History) -> Backdrop {
         }
     }
     names.sort_by_key(|(family, _)| *family);
-    // Empty lanes would only push the others down into the dots.
+    // Drop empty lanes, which would push the others down over the data points.
     let taken: Vec<_> = names.iter().filter(|(family, _)| !family.is_moment()).collect();
     for band in &mut backdrop.bands {
         let lane = taken.iter().position(|(family, _)| family.lane() == band.lane);
@@ -183,7 +183,7 @@ fn show(nanos: u64) -> String {
 pub(super) fn write(html: &mut String, history: &History) {
     html.push_str("<section id=\"faults\"><h2>Faults</h2>\n");
     if history.faults.is_empty() {
-        html.push_str("<p>Nothing was broken.</p></section>\n");
+        html.push_str("<p>No faults were injected.</p></section>\n");
         return;
     }
     let recoveries = history.faults.iter().filter_map(stats::recovery);
@@ -218,8 +218,8 @@ fn row(fault: &Fault) -> Vec<String> {
         (false, false) => "<br/><span class=\"soft\">no quorum</span>",
         (false, true) => "",
     };
-    let never = || "<span class=\"violated\">not in time</span>".to_owned();
-    let no_evidence = || "<span class=\"unknown\">nothing does</span>".to_owned();
+    let never = || "<span class=\"violated\">timed out</span>".to_owned();
+    let no_evidence = || "<span class=\"unknown\">none</span>".to_owned();
     vec![
         format!(
             "<span class=\"name\"><span class=\"chip\" style=\"background:{chip}\"></span>{}</span>\

@@ -1,4 +1,4 @@
-//! The first screen: which run it was, how it went, how to run it again.
+//! Report header: run parameters, overall verdict, and the command to reproduce the run.
 
 use std::fmt::Write as _;
 
@@ -14,7 +14,7 @@ use crate::{
     stats::{self, Counts, Quantiles, operations, seconds},
 };
 
-/// Most characters of a proof on the first screen; all of it is further down.
+/// Maximum length of the evidence in the header. The checker section has the full text.
 const GLANCE: usize = 240;
 
 const SECTIONS: [(&str, &str); 8] = [
@@ -43,7 +43,7 @@ pub(super) fn write(html: &mut String, history: &History, checked: &[Checked], l
     );
     banner(html, history, checked);
     facts(html, history);
-    let _ = writeln!(html, "<p>Run it again: <code>{}</code></p>", escape(&command(run)));
+    let _ = writeln!(html, "<p>To reproduce: <code>{}</code></p>", escape(&command(run)));
     html.push_str("<nav class=\"contents\" aria-label=\"Contents\">");
     for (id, name) in SECTIONS.iter().filter(|(id, _)| *id != "files") {
         let _ = write!(html, "<a href=\"#{id}\">{name}</a>");
@@ -59,7 +59,7 @@ pub(super) fn write(html: &mut String, history: &History, checked: &[Checked], l
     html.push_str("</p>\n");
 }
 
-/// The command that does the same again.
+/// Returns the command that reproduces the run.
 fn command(run: &Run) -> String {
     let server = match run.server.starts_with("etcd") {
         true => " --server etcd",
@@ -80,10 +80,10 @@ fn banner(html: &mut String, history: &History, checked: &[Checked]) {
         those.map(|one| one.name.as_str()).collect::<Vec<_>>().join(", ")
     };
     let said = match &overall {
-        Verdict::Unknown(_) if checked.is_empty() => "Nothing was proved.".to_owned(),
-        Verdict::Valid => format!("All {} checkers found every promise kept.", checked.len()),
-        Verdict::Violated(_) => format!("A promise was broken: {}.", names("violated")),
-        Verdict::Unknown(_) => format!("Nothing was proved: {}.", names("unknown")),
+        Verdict::Unknown(_) if checked.is_empty() => "Nothing was checked.".to_owned(),
+        Verdict::Valid => format!("All {} checkers passed.", checked.len()),
+        Verdict::Violated(_) => format!("A guarantee was violated: {}.", names("violated")),
+        Verdict::Unknown(_) => format!("Inconclusive: {}.", names("unknown")),
     };
     let _ = write!(
         html,
@@ -95,7 +95,7 @@ fn banner(html: &mut String, history: &History, checked: &[Checked]) {
     let reason = verdicts::reason(&overall).filter(|_| word != "valid");
     if let Some(reason) = first.and_then(|one| verdicts::reason(&one.verdict)).or(reason) {
         let _ = writeln!(html, "<pre>{}</pre>", escape(&shorten(reason, GLANCE)));
-        html.push_str("<p><a href=\"#checkers\">All of the proof</a></p>\n");
+        html.push_str("<p><a href=\"#checkers\">Full details</a></p>\n");
     }
     let ending = &history.ending;
     let ends = ending.panics.iter().chain(&ending.ended_alone);
@@ -116,7 +116,7 @@ fn facts(html: &mut String, history: &History) {
     let recoveries: Vec<_> = history.faults.iter().map(stats::recovery).collect();
     let slowest = recoveries.iter().flatten().max().map_or("–".to_owned(), |it| show(*it));
     let never = recoveries.iter().filter(|recovery| recovery.is_none()).count();
-    let healed = history.ending.healed_in.map_or("not in time".to_owned(), show);
+    let healed = history.ending.healed_in.map_or("timed out".to_owned(), show);
     let facts = [
         (
             "operations",
@@ -128,7 +128,7 @@ fn facts(html: &mut String, history: &History) {
         ),
         ("ok", grouped(counts.ok), format!("{} /s", Unit::Count.show(rate))),
         ("fail · info", format!("{} · {}", grouped(counts.fail), grouped(counts.info)), {
-            "certain · unknown".to_owned()
+            "definite · indeterminate".to_owned()
         }),
         (
             "latency p50",
@@ -145,7 +145,7 @@ fn facts(html: &mut String, history: &History) {
             slowest,
             match never {
                 0 => String::new(),
-                never => format!("{never} not in time"),
+                never => format!("{never} timed out"),
             },
         ),
         ("healed in", healed, String::new()),

@@ -1,4 +1,4 @@
-//! How long operations took: all of them over time, quantiles over time, and a table.
+//! Report section: latency scatter plot, quantiles over time, and a table.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,14 @@ use crate::{
     stats::{self, Counts, Operation, Quantiles, operations, seconds},
 };
 
-/// How many dots of a kind have a tooltip: the slowest.
+/// Number of slowest points per series that get a tooltip.
 const NAMED: usize = 150;
 
-/// The kinds as plots show them: what is rare lies on top.
+/// Plot style of each completion type, in drawing order with rare types on top.
 pub(super) const KINDS: [(Kind, &str, &str, Marks); 3] = [
     (Kind::Ok, "ok", "var(--ok)", Marks::Dots),
-    (Kind::Info, "info (nobody knows)", "var(--info)", Marks::Triangles),
-    (Kind::Fail, "fail (certainly without effect)", "var(--fail)", Marks::Crosses),
+    (Kind::Info, "info (indeterminate)", "var(--info)", Marks::Triangles),
+    (Kind::Fail, "fail (no effect)", "var(--fail)", Marks::Crosses),
 ];
 
 pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
@@ -30,7 +30,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     let x = Axis::time(seconds(stats::end(history)));
     let y = Axis::fitted("latency", Scale::Logarithmic, Unit::Latency);
     let scatter = Chart {
-        title: "Latency of every operation over time, by how it ended".to_owned(),
+        title: "Latency of every operation over time, by outcome".to_owned(),
         height: 400.0,
         x: x.clone(),
         y: y.clone(),
@@ -38,7 +38,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
         series: KINDS.map(|kind| series(&operations, kind)).to_vec(),
     };
     html.push_str(&scatter.figure());
-    html.push_str("<h3>Quantiles of what was ok</h3>\n");
+    html.push_str("<h3>Quantiles of successful operations</h3>\n");
     let series = quantiles(&operations, window(history));
     let title = "Quantiles of latency over time".to_owned();
     let curves = Chart { title, height: 220.0, x, y, backdrop: backdrop.unexplained(), series };
@@ -47,7 +47,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     html.push_str("</section>\n");
 }
 
-/// Where an operation lies: when it began, and how long it took.
+/// Plots latency against invocation time for one completion type.
 fn series(
     operations: &[Operation<'_>],
     (kind, name, colour, marks): (Kind, &str, &'static str, Marks),
@@ -56,7 +56,7 @@ fn series(
     those.sort_by_key(|one| std::cmp::Reverse(one.took()));
     let points = those.iter().enumerate().map(|(rank, one)| Point {
         x: seconds(one.began),
-        // A logarithmic scale has no zero; a clock that stood still means less than it can tell.
+        // A log scale has no zero, and zero only means below the clock's resolution.
         y: seconds(one.took().max(1)),
         title: (rank < NAMED).then(|| said(one)),
     });
@@ -100,7 +100,7 @@ fn quantiles(operations: &[Operation<'_>], window: f64) -> Vec<Series> {
     picks.into_iter().enumerate().map(curve).collect()
 }
 
-/// Counts of every kind and quantiles of what was ok, a row per function.
+/// Renders outcome counts and success latency quantiles, one row per function.
 fn by_function(html: &mut String, operations: &[Operation<'_>]) {
     let mut functions: BTreeMap<&str, Vec<&Operation<'_>>> = BTreeMap::new();
     for one in operations {

@@ -1,4 +1,4 @@
-//! What each member was over time: leader, follower, learner, away; how far behind, how large.
+//! Report section: each member's role, apply lag and database size over time.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -25,7 +25,7 @@ impl Role {
         (Role::Leader, "leader (with its term)", "var(--leader)"),
         (Role::Follower, "follower", "var(--follower)"),
         (Role::Learner, "learner", "var(--learner)"),
-        (Role::Away, "no answer", "var(--down)"),
+        (Role::Away, "unreachable", "var(--down)"),
     ];
 
     fn of(state: Option<&MemberState>) -> Role {
@@ -42,7 +42,7 @@ impl Role {
     }
 }
 
-/// A stretch of equal samples.
+/// A run of samples with the same role and term.
 #[derive(Debug, PartialEq, Eq)]
 struct Stretch {
     role: Role,
@@ -56,7 +56,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     hashes(html, &history.ending);
     let members = by_member(history);
     if members.is_empty() {
-        html.push_str("<p>Nobody looked at the members.</p></section>\n");
+        html.push_str("<p>No member samples.</p></section>\n");
         return;
     }
     let end = stats::end(history);
@@ -85,10 +85,10 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
         backdrop: backdrop.unexplained(),
         series,
     };
-    html.push_str("<h3>Entries that a member had still to apply, behind the furthest</h3>\n");
+    html.push_str("<h3>Apply lag behind the most advanced member</h3>\n");
     let behind = curves(&members, &behind(&history.samples));
     html.push_str(
-        &chart("Entries behind the furthest member", "behind", Unit::Count, behind).figure(),
+        &chart("Apply lag in entries", "lag", Unit::Count, behind).figure(),
     );
     html.push_str("<h3>Size of the store</h3>\n");
     let size = curves(&members, &|state, _| state.db_size as f64);
@@ -96,7 +96,7 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
     html.push_str("</section>\n");
 }
 
-/// Whether all members had the same in the end; a checker says what follows from it.
+/// Renders the final hashes. The `hashes` checker provides the verdict.
 fn hashes(html: &mut String, ending: &Ending) {
     if ending.hashes.is_empty() {
         return;
@@ -127,7 +127,7 @@ fn by_member(history: &History) -> BTreeMap<MemberIndex, Vec<&Sample>> {
     members
 }
 
-/// A sample holds until the next one of its member.
+/// Merges samples into spans. Each sample holds until the member's next sample.
 fn stretches(samples: &[&Sample], end: Nanos) -> Vec<Stretch> {
     let mut stretches: Vec<Stretch> = Vec::new();
     for (place, sample) in samples.iter().enumerate() {
@@ -157,7 +157,7 @@ fn segment(stretch: &Stretch) -> Segment {
     }
 }
 
-/// How many entries a member is behind the furthest that was known by then.
+/// Returns a function giving a member's lag behind the highest applied index seen by that time.
 fn behind(samples: &[Sample]) -> impl Fn(&MemberState, Nanos) -> f64 {
     let mut applied: Vec<_> = samples
         .iter()

@@ -1,4 +1,4 @@
-//! Reports as a whole: well-formed whatever a history contains, and saying what they must.
+//! End-to-end report tests: well-formedness for arbitrary histories, and required content.
 
 use serde_json::json;
 
@@ -90,11 +90,11 @@ fn checked(verdict: Verdict) -> Checked {
     Checked { name: HOSTILE.to_owned(), verdict, checked: 0, notes: vec![HOSTILE.to_owned()] }
 }
 
-/// Well-formed apart from our own style and script, and nothing is loaded from anywhere.
+/// Asserts that the page is well-formed, ignoring its own script, and loads no external resources.
 #[track_caller]
 fn check(html: &str) {
-    let (before, script) = html.split_once("<script>\n").expect("our script");
-    let (script, after) = script.split_once("</script>").expect("the end of our script");
+    let (before, script) = html.split_once("<script>\n").expect("missing script");
+    let (script, after) = script.split_once("</script>").expect("unterminated script");
     assert_eq!(script, timeline::SCRIPT);
     wellformed::check(&format!("{before}{after}")).expect("well-formed");
     for never in ["<script", "<img", "NaN", "http://", "https://", "@import", "url("] {

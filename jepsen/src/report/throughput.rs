@@ -1,4 +1,4 @@
-//! Operations per second over time: by how they ended, and by what they were.
+//! Report section: throughput over time, by outcome and by function.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use crate::{
     stats::{self, Operation, operations, seconds},
 };
 
-/// About how many windows make a line that is neither coarse nor only noise.
+/// Target number of windows, balancing resolution against noise.
 const WINDOWS: f64 = 100.0;
-/// Functions with a line of their own; the others share one.
+/// Maximum number of functions plotted separately. The rest are combined.
 const MOST_FUNCTIONS: usize = 7;
 
-/// Seconds to average over: a round number, at least one.
+/// Returns the averaging window: a round number of seconds, at least 1.
 pub(super) fn window(history: &History) -> f64 {
     let wanted = seconds(stats::end(history)) / WINDOWS;
     let round = [1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0];
@@ -35,15 +35,15 @@ pub(super) fn write(html: &mut String, history: &History, backdrop: &Backdrop) {
         series,
     };
     html.push_str("<section id=\"throughput\"><h2>Throughput</h2>\n");
-    html.push_str("<h3>By how operations ended</h3>\n");
+    html.push_str("<h3>By outcome</h3>\n");
     let line = |(kind, name, colour, _): (Kind, &str, &'static str, Marks)| {
         let those = operations.iter().filter(|one| one.kind == kind);
         let marks = if kind == Kind::Info { Marks::Dashes } else { Marks::Line };
         Series { name: name.to_owned(), colour, marks, points: rate(those, window, end) }
     };
     let kinds = KINDS.map(line).to_vec();
-    html.push_str(&chart("Operations per second, by how they ended", kinds).figure());
-    html.push_str("<h3>What was ok, by operation</h3>\n");
+    html.push_str(&chart("Operations per second, by outcome", kinds).figure());
+    html.push_str("<h3>Successful operations, by function</h3>\n");
     let functions = by_function(&operations, window, end);
     html.push_str(&chart("Successful operations per second, by kind", functions).figure());
     html.push_str("</section>\n");
@@ -71,7 +71,7 @@ fn by_function(operations: &[Operation<'_>], window: f64, end: f64) -> Vec<Serie
     functions.iter().enumerate().map(line).collect()
 }
 
-/// How many ended per second in each window; the last window may be short.
+/// Returns completions per second in each window. The last window may be shorter.
 fn rate<'a>(
     operations: impl Iterator<Item = &'a Operation<'a>>,
     window: f64,

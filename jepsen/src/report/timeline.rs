@@ -1,5 +1,5 @@
-//! Every operation of every process, from the top down in the order in which they began and ended:
-//! operations side by side were concurrent.
+//! Report section: a timeline of all operations, with one column per process and time running down.
+//! Operations side by side were concurrent.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -14,27 +14,27 @@ use crate::{
     stats::{self, seconds},
 };
 
-/// Most operations that are shown, from the first on. A browser has one element for each.
+/// Maximum number of operations shown. Each is one DOM element.
 const MOST: usize = 10_000;
-/// Pixels from one beginning or end to the next.
+/// Vertical distance between consecutive events.
 const EVENT: usize = 7;
-/// Height of the shortest operation, in pixels: the next in its column is two events below.
+/// Minimum height of an operation in pixels. The next one in its column starts 2 events below.
 const LEAST_HEIGHT: usize = 13;
-/// Pixels from one column to the next, and left of the first for clock and faults. The style
-/// has the width of an operation.
+/// Column pitch, and width of the gutter for times and faults. The stylesheet sets the width of an
+/// operation.
 const COLUMN: usize = 83;
 const GUTTER: usize = 118;
-/// Where faults stand in the gutter, and how far apart.
+/// Offset and spacing of the fault bars in the gutter.
 const FAULTS: usize = 58;
 const FAULT: usize = 8;
 const FAULT_COLUMNS: usize = 7;
-/// Events from one time in the gutter to the next.
+/// Number of events between timestamps in the gutter.
 const CLOCK_EVERY: usize = 30;
-/// Most characters of an operation's label, and of a value in its tooltip.
+/// Maximum length of an operation's label, and of a value in its tooltip.
 const LABEL: usize = 24;
 const VALUE: usize = 160;
 
-/// Marks all operations on a key when one of them is clicked. Nothing depends on it.
+/// Highlights all operations on the clicked operation's key. Optional.
 pub(super) const SCRIPT: &str = "\
 for (const timeline of document.querySelectorAll('.timeline')) {
   timeline.addEventListener('click', (event) => {
@@ -53,13 +53,12 @@ pub(super) fn write(html: &mut String, history: &History) {
     steps.sort_by_key(|(place, step)| (step.began, *place));
     steps.truncate(MOST);
     if steps.is_empty() {
-        html.push_str("<p>This workload has no steps.</p></section>\n");
+        html.push_str("<p>No operations were recorded.</p></section>\n");
         return;
     }
     html.push_str(
-        "<p class=\"soft\">Time goes down, from one beginning or end to the next; a column \
-                   is a process. Point at an operation for all of it; click it to see all others \
-                   on its key.",
+        "<p class=\"soft\">Time runs down, one row per invocation or completion; each column is \
+         a process. Hover over an operation for details; click it to highlight its key.",
     );
     if history.steps.len() > MOST {
         let all = grouped(history.steps.len() as u64);
@@ -67,7 +66,7 @@ pub(super) fn write(html: &mut String, history: &History) {
     }
     let failed = steps.iter().find(|(_, step)| step.kind != Kind::Ok);
     if let Some((place, _)) = failed {
-        let _ = write!(html, " <a href=\"#op-{place}\">The first that was not ok</a>.");
+        let _ = write!(html, " <a href=\"#op-{place}\">First unsuccessful operation</a>.");
     }
     html.push_str("</p>\n");
     let events = events(&steps);
@@ -89,10 +88,10 @@ pub(super) fn write(html: &mut String, history: &History) {
     html.push_str("</div></div>\n</section>\n");
 }
 
-/// A moment, and which beginning (even) or end (odd) it is, to tell simultaneous ones apart.
+/// A timestamp and a tie-breaker: even for invocations, odd for completions.
 type Event = (Nanos, usize);
 
-/// Beginnings and ends in their order.
+/// Returns all invocations and completions in time order.
 fn events(steps: &[(usize, &Step)]) -> Vec<Event> {
     let of_step = |(place, (_, step)): (usize, &(usize, &Step))| {
         [(step.began, 2 * place), (step.ended.max(step.began), 2 * place + 1)]
@@ -106,7 +105,7 @@ fn position(events: &[Event], event: Event) -> usize {
     events.partition_point(|other| *other < event)
 }
 
-/// A column for each process. One that is over leaves its column to a later one.
+/// Assigns a column to each process, reusing the columns of finished processes.
 fn columns(steps: &[(usize, &Step)]) -> BTreeMap<Process, usize> {
     let mut last: BTreeMap<Process, Nanos> = BTreeMap::new();
     for (_, step) in steps {
@@ -131,7 +130,7 @@ fn columns(steps: &[(usize, &Step)]) -> BTreeMap<Process, usize> {
     columns
 }
 
-/// The time, and what was broken.
+/// Renders timestamps and fault bars.
 fn gutter(html: &mut String, history: &History, events: &[Event]) {
     for (place, (at, _)) in events.iter().enumerate().step_by(CLOCK_EVERY) {
         let (top, at) = (place * EVENT, seconds(*at));
@@ -189,7 +188,7 @@ fn word(kind: Kind) -> &'static str {
     }
 }
 
-/// Everything about an operation, one fact per line.
+/// Formats the details of an operation.
 fn said(number: usize, step: &Step) -> String {
     let mut said =
         format!("#{number}, process {} at member {}\n{}", step.process, step.member, { &step.f });

@@ -1,4 +1,4 @@
-//! What each checker found, with the proof.
+//! Report section: checker verdicts and their evidence.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use orrery_plot::{
 
 use crate::check::{Checked, Verdict};
 
-/// One word for it, which is also its class in the style.
+/// Returns the verdict's name, which is also its CSS class.
 pub(crate) fn word(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Valid => "valid",
@@ -19,7 +19,7 @@ pub(crate) fn word(verdict: &Verdict) -> &'static str {
     }
 }
 
-/// What the verdict rests on: the proof, or why nothing could be found.
+/// Returns the evidence for a violation, or the reason for an unknown verdict.
 pub(crate) fn reason(verdict: &Verdict) -> Option<&str> {
     match verdict {
         Verdict::Valid => None,
@@ -32,7 +32,7 @@ pub(crate) fn tag(verdict: &Verdict) -> String {
     format!("<span class=\"tag {word}\">{word}</span>")
 }
 
-/// Proofs first: readers of a report on a broken promise want to see them. Then the table.
+/// Renders the evidence first, as it matters most after a violation, then the table.
 pub(super) fn write(html: &mut String, checked: &[Checked]) {
     html.push_str("<section id=\"checkers\"><h2>Checkers</h2>\n");
     let mut gravest: Vec<_> = checked.iter().collect();

@@ -1,4 +1,4 @@
-//! Transactions over several keys: appends to lists, or writes of registers, between reads.
+//! Multi-key transaction workloads: list appends or register writes, mixed with reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use super::{Worker, guarded};
 use crate::client::Failed;
 
-/// Keys that are in use at a time.
+/// Number of active keys.
 const KEYS: u64 = 3;
 
-/// Transactions before a key is left for a new one: lists stay short.
+/// Transactions per key before it is retired, which keeps lists short.
 const TRANSACTIONS: u64 = 60;
 
 const OPERATIONS_MAX: usize = 4;
@@ -31,10 +31,10 @@ impl Kind {
     }
 }
 
-/// One operation of a transaction, in Elle's shape.
+/// An Elle micro-operation.
 struct Micro {
     key: String,
-    /// `None` reads.
+    /// `None` for a read.
     value: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Accounts: transfers change two at once, the total never.
+//! Bank workload: atomic transfers between accounts, which conserve the total.
 
 use base::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use rand::Rng;
@@ -12,7 +12,7 @@ const ACCOUNTS: u32 = 6;
 const BALANCE: i64 = 20;
 const TRANSFER_MAX: i64 = 5;
 
-/// How far back old revisions are read.
+/// Maximum age of a historical read, in revisions.
 const REVISIONS_BACK: i64 = 200;
 
 pub(super) async fn begin(worker: &mut Worker) -> Result<(), Failed> {
@@ -79,7 +79,7 @@ async fn move_money(
     guarded::write(&mut worker.client, compares, puts).await
 }
 
-/// All accounts at once, now (revision 0) or as they were.
+/// Reads all accounts at `revision`, or at the latest revision if it is 0.
 async fn read(worker: &mut Worker, f: &'static str, revision: i64) -> Result<(), Failed> {
     let value = if revision == 0 { json!(null) } else { json!({ "revision": revision }) };
     let begun = worker.begin(f, None, value);

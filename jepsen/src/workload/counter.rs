@@ -1,4 +1,4 @@
-//! A number that is added to, by compare-and-swap of what was read.
+//! Counter workload: adds implemented as a read followed by compare-and-swap.
 
 use base::proto::etcdserverpb::RangeResponse;
 use rand::Rng;
@@ -9,7 +9,7 @@ use crate::client::Failed;
 
 const KEY: &str = "counter";
 
-/// Comparisons that may fail before an addition is given up: it then had no effect.
+/// Maximum number of CAS attempts. After that, the add fails definitely.
 const ATTEMPTS: usize = 5;
 
 pub(super) async fn begin(worker: &mut Worker) -> Result<(), Failed> {
@@ -36,7 +36,7 @@ async fn add(worker: &mut Worker, amount: i64) -> Result<i64, Failed> {
     for _ in 0..ATTEMPTS {
         let response: RangeResponse =
             worker.client.call(guarded::get(KEY)).await.map_err(|failed| {
-                // A read that fails has added nothing.
+                // A failed read means that nothing was added.
                 Failed::Surely(failed.failure().clone())
             })?;
         let (value, changed) = number(&response);
@@ -60,7 +60,7 @@ async fn read(worker: &mut Worker, f: &'static str) -> Result<(), Failed> {
     outcome
 }
 
-/// The value and its revision; 0 and 0 if there is none.
+/// Returns the value and its mod revision, or zeros if the key is missing.
 fn number(response: &RangeResponse) -> (i64, i64) {
     let kv = response.kvs.first();
     let value = kv.and_then(|kv| guarded::text(&kv.value).parse().ok()).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! An election: candidates that lead for some time, some of them longer than their lease lives, and
-//! observers that ask for the leader.
+//! Election workload: candidates lead for a while, some past their lease's expiry, while observers
+//! query the leader.
 
 use std::time::Duration;
 
@@ -17,33 +17,34 @@ use crate::client::{Failed, NO_LEADER};
 
 const NAME: &str = "election";
 
-/// In seconds.
+/// Lease TTL in seconds.
 const TTL: i64 = 3;
 
-/// How many of the clients only observe.
+/// Number of clients that only observe.
 const OBSERVERS: usize = 4;
 
 const PROCLAMATIONS_MAX: u32 = 6;
 
-/// Time between two proclamations, in milliseconds.
+/// Think time between proclamations.
 const THOUGHT: std::ops::Range<u64> = 5..50;
 
-/// Share of proclamations by a leader that has slept until its lease was over.
+/// Probability that a leader sleeps past its lease's expiry before proclaiming.
 const OUTLIVING: f64 = 0.02;
 
-/// Share of proclamations that come after the lease was renewed.
+/// Probability of renewing the lease before proclaiming.
 const KEPT: f64 = 0.3;
 
-/// Share of leaders that resign; the others leave their key until their lease ends.
+/// Probability that a leader resigns, rather than leaving its key until the lease is gone.
 const RESIGNING: f64 = 0.8;
 
+/// Probability that an observer switches members.
 const MOVING: f64 = 0.05;
 
 pub(super) async fn step(worker: &mut Worker) {
     if worker.number < OBSERVERS {
         return observe(worker).await;
     }
-    // The failure is among the calls.
+    // The failure is already recorded as a call.
     let Ok(lease) = Lease::grant(&mut worker.client, TTL).await else { return };
     if let Some(leader) = campaign(worker, &lease).await {
         lead(worker, &lease, &leader).await;
@@ -92,7 +93,7 @@ async fn campaign(worker: &mut Worker, lease: &Lease) -> Option<LeaderKey> {
     leader
 }
 
-/// Leads until told that it does not any more, or an answer is missing, or it has said enough.
+/// Proclaims a random number of times, stopping at the first error.
 async fn lead(worker: &mut Worker, lease: &Lease, leader: &LeaderKey) {
     for _ in 0..worker.random.random_range(1..=PROCLAMATIONS_MAX) {
         if worker.random.random_bool(OUTLIVING) {
@@ -128,7 +129,7 @@ async fn resign(worker: &mut Worker, leader: LeaderKey) {
     worker.end(begun, answered.map(|response| (json!(null), revision(response))));
 }
 
-/// Words that are said once in a run.
+/// Returns a value that is unique within the run.
 fn words(worker: &Worker) -> String {
     format!("words {}", worker.shared.unique())
 }

@@ -1,5 +1,4 @@
-//! Transactions as etcd's clients write them: read, then write if nothing that was read has
-//! changed.
+//! Helpers for optimistic transactions: read, then write if the keys read are unchanged.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +19,7 @@ use crate::{
 
 pub(super) use crate::history::revision;
 
-/// Why a guarded write was not carried out, in Jepsen's words.
+/// Returns the definite error for a failed comparison.
 pub(super) fn refused() -> Failed {
     Failed::Surely(Failure { code: "Compare".to_owned(), message: "compare failed".to_owned() })
 }
@@ -29,7 +28,7 @@ pub(super) fn get(key: &str) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), ..Default::default() }
 }
 
-/// All keys with this prefix.
+/// Builds a range request for all keys with `prefix`.
 pub(super) fn prefix(prefix: &str) -> RangeRequest {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -42,12 +41,12 @@ pub(super) fn put(key: &str, value: String) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
 }
 
-/// Holds while a key was last changed at this revision; 0 while it is not there.
+/// Compares a key's mod revision. 0 matches a missing key.
 pub(super) fn unchanged(key: &str, revision: i64) -> Compare {
     compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision))
 }
 
-/// Holds while a key is there that was made at this revision, and was not deleted since.
+/// Compares a key's create revision, which fails once the key has been deleted.
 pub(super) fn created(key: &str, revision: i64) -> Compare {
     compare(key, CompareTarget::Create, TargetUnion::CreateRevision(revision))
 }
@@ -70,7 +69,7 @@ pub(super) fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// What several keys hold at one moment, with the revision of that moment.
+/// Reads `keys` atomically. Returns their values and the read revision.
 pub(super) async fn read(
     client: &mut Client,
     keys: &[String],

@@ -1,5 +1,5 @@
-//! Leases: granted, kept for some time through whatever happens, and then left to expire. Each has
-//! one key, which no client deletes.
+//! Lease workload: grants a lease, renews it for a while under faults, then lets it expire. Each
+//! lease has one key, which clients never delete.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use tokio::time::sleep;
 
 use super::{Worker, guarded};
 
-/// In seconds.
+/// Lease TTLs in seconds.
 const TTLS: std::ops::RangeInclusive<i64> = 2..=5;
 
-/// Renewals before a lease is left alone.
+/// Maximum number of renewals per lease.
 const RENEWALS_MAX: u32 = 6;
 
-/// Prefix of a lease's key; the lease's id follows.
+/// Each lease's key is this prefix followed by the lease ID.
 const PREFIX: &str = "lease/";
 
 pub(super) async fn step(worker: &mut Worker) {
@@ -50,7 +50,7 @@ pub(super) async fn step(worker: &mut Worker) {
         keep(worker, id).await;
         if worker.random.random_bool(0.3) {
             let request = LeaseTimeToLiveRequest { id, keys: true };
-            // The answer is among the calls.
+            // The response is recorded as a call.
             let _ = worker.client.call::<LeaseTimeToLiveResponse>(request).await;
         }
     }

@@ -1,5 +1,5 @@
-//! A client's lease that something is held under: kept alive while the client waits, and then for
-//! as long as it likes.
+//! Session lease for the lock and election workloads. Renewed automatically while the client is
+//! blocked, and explicitly afterwards.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -16,11 +16,11 @@ use crate::{
     history::{Answer, Request},
 };
 
-/// Longer than several clients ahead of this one take to lose what they hold.
+/// Timeout of blocking requests. Allows several earlier holders' leases to expire.
 const WAIT: Duration = Duration::from_secs(8);
 
-/// Seconds that a client sleeps beyond its lease's end when it outlives it on purpose: members may
-/// be this late to end a lease, and the next holder needs time to do something.
+/// Extra sleep after a deliberate lease expiry. Expiry may lag by this much, and the next holder
+/// needs time to act.
 const OUTLIVED_BY: std::ops::Range<f64> = 0.5..1.5;
 
 pub(super) struct Lease {
@@ -35,7 +35,7 @@ impl Lease {
         Ok(Lease { id: granted.id, ttl })
     }
 
-    /// Sends a request that waits until it is this client's turn, and keeps the lease meanwhile.
+    /// Sends a blocking request, renewing the lease while it waits.
     pub(super) async fn wait<A>(
         &self,
         client: &mut Client,
@@ -54,7 +54,7 @@ impl Lease {
         answered
     }
 
-    /// Does not look whether the lease is still there: a holder finds out when it is too late.
+    /// Renews the lease, ignoring the result so that a holder can act on an expired lease.
     pub(super) async fn keep(&self, client: &mut Client) {
         let request = LeaseKeepAliveRequest { id: self.id };
         let _ = client.call::<LeaseKeepAliveResponse>(request).await;
@@ -67,13 +67,13 @@ impl Lease {
         }
     }
 
-    /// Sleeps until the lease has ended, and another client has what was held under it.
+    /// Sleeps until the lease has expired and another client has taken over.
     pub(super) async fn outlive(&self, worker: &mut Worker) {
         let more = worker.random.random_range(OUTLIVED_BY);
         sleep(self.ttl + Duration::from_secs_f64(more)).await;
     }
 
-    /// So that no other client waits for its end. It may have ended by itself.
+    /// Revokes the lease so that others need not wait for expiry. It may have expired already.
     pub(super) async fn revoke(self, client: &mut Client) {
         let request = LeaseRevokeRequest { id: self.id };
         let _ = client.call::<LeaseRevokeResponse>(request).await;

@@ -1,5 +1,5 @@
-//! A lock that clients take in turn, to add elements while they have it. Some keep it longer than
-//! their lease lives, so that two clients believe they have it.
+//! Lock workload: clients add elements while holding a lock. Some continue past their lease's
+//! expiry, so that two clients act as the holder at once.
 
 use std::time::Duration;
 
@@ -17,44 +17,44 @@ use crate::{client::Failed, history::Failure};
 
 const NAME: &str = "lock";
 
-/// In seconds; as short as a member grants.
+/// Lease TTL in seconds: the server's minimum.
 const TTL: i64 = 2;
 
-/// Prefix of the elements, each a key of its own, where adds are fenced.
+/// Key prefix of the elements in fenced mode, one key each.
 const PREFIX: &str = "element/";
 
-/// Key of the list of all elements, where adds are not fenced.
+/// Key of the element list in unfenced mode.
 const LIST: &str = "elements";
 
-/// Most adds before the lock is released.
+/// Maximum number of adds per acquisition.
 const ADDS_MAX: u32 = 4;
 
-/// Share of adds by a client that has slept until its lease was over.
+/// Probability that the holder sleeps past its lease's expiry before an add.
 const OUTLIVING: f64 = 0.02;
 
-/// Share of adds that come after the lease was renewed.
+/// Probability of renewing the lease before an add.
 const KEPT: f64 = 0.2;
 
-/// How long the lock's holder thinks before an add, in milliseconds.
+/// Think time before an add.
 const THOUGHT: std::ops::Range<u64> = 1..20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// An add is carried out only while the lock's key is there.
+    /// An add applies only if the lock key still exists.
     Fenced,
-    /// What was read is written back with one more element, even if another client has the lock.
+    /// An add is an unconditional read-modify-write, even if the lock was lost.
     Unfenced,
 }
 
-/// The lock as a client got it.
+/// An acquired lock.
 struct Held {
     key: String,
-    /// The revision that made the key.
+    /// Create revision of the key.
     revision: i64,
 }
 
 pub(super) async fn step(worker: &mut Worker, kind: Kind) {
-    // The failure is among the calls.
+    // The failure is already recorded as a call.
     let Ok(lease) = Lease::grant(&mut worker.client, TTL).await else { return };
     if let Some(held) = acquire(worker, &lease).await {
         for _ in 0..worker.random.random_range(1..=ADDS_MAX) {
@@ -95,7 +95,8 @@ async fn acquire(worker: &mut Worker, lease: &Lease) -> Option<Held> {
     acquired.ok().map(|(held, _)| held)
 }
 
-/// The lock, with the revision at which its key was seen, which the lock's answer does not give.
+/// Acquires the lock, then reads its key for the create revision, which the lock response lacks.
+/// Also returns the read's revision.
 async fn wait(worker: &mut Worker, lease: &Lease) -> Result<(Held, i64), Failed> {
     let request = LockRequest { name: NAME.into(), lease: lease.id };
     let locked: LockResponse = lease.wait(&mut worker.client, request).await?;
@@ -108,7 +109,7 @@ async fn wait(worker: &mut Worker, lease: &Lease) -> Result<(Held, i64), Failed>
         )),
         None => Err(Failed::Surely(Failure {
             code: "NotFound".to_owned(),
-            message: "the lock is lost already".to_owned(),
+            message: "lock already lost".to_owned(),
         })),
     }
 }
@@ -154,7 +155,7 @@ async fn add_unfenced(
     Ok((json!(null), guarded::revision(response.header.as_ref())))
 }
 
-/// What happens between the moment of getting the lock and that of using it.
+/// Simulates the delay between acquiring the lock and using it.
 async fn think(worker: &mut Worker, lease: &Lease) {
     if worker.random.random_bool(OUTLIVING) {
         return lease.outlive(worker).await;
@@ -173,7 +174,7 @@ async fn release(worker: &mut Worker, held: &Held) {
     worker.end(begun, unlocked.map(|response| (json!(null), revision(response))));
 }
 
-/// The elements of the list that a read of its key found.
+/// Decodes the element list from a read of its key.
 fn list(response: &RangeResponse) -> Vec<u64> {
     let kv = response.kvs.first();
     kv.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default()

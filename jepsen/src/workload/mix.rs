@@ -1,5 +1,5 @@
-//! Everything that the key space offers, in the proportions of etcd's own robustness tests: the
-//! replay of the whole history checks it.
+//! Mixed workload of all KV operations, weighted like etcd's robustness tests. Verified by the
+//! replay checker.
 
 use base::proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
@@ -17,14 +17,14 @@ use crate::client::Failed;
 const PREFIX: &str = "mix/";
 const KEYS: u32 = 10;
 
-/// Share of the calls that go to as many other keys. Those stay as they are for longer than history
-/// is kept, so reads meet what a compaction has left of them.
+/// Fraction of calls that go to a second set of `KEYS` cold keys. These stay unchanged for longer
+/// than the retained history, so reads exercise compacted keys.
 const QUIET_SHARE: f64 = 0.1;
 
-/// In seconds; short enough for leases to expire within a run.
+/// Lease TTLs in seconds, short enough to expire within a run.
 const TTLS: std::ops::RangeInclusive<i64> = 2..=6;
 
-/// Revisions that a compaction leaves.
+/// Number of revisions retained by a compaction.
 const REVISIONS_KEPT: i64 = 100;
 
 pub(super) async fn step(worker: &mut Worker) {
@@ -109,7 +109,7 @@ fn any_list(worker: &mut Worker) -> RangeRequest {
     request
 }
 
-/// Each value belongs to one put only, so that events tell which put made them.
+/// Puts a unique value, so that each event can be attributed to one put.
 async fn write(worker: &mut Worker, key: &str, lease: i64) -> Result<i64, Failed> {
     let value = worker.shared.unique().to_string();
     let prev_kv = worker.random.random_bool(0.3);
@@ -118,7 +118,7 @@ async fn write(worker: &mut Worker, key: &str, lease: i64) -> Result<i64, Failed
     Ok(guarded::revision(response.header.as_ref()))
 }
 
-/// Puts, reads and deletes of several keys at once.
+/// Runs a txn of puts, reads and deletes on several keys.
 async fn txn(worker: &mut Worker) -> Result<i64, Failed> {
     let first = worker.random.random_range(0..KEYS);
     let operations = (0..worker.random.random_range(2..=4)).map(|at| {
@@ -164,7 +164,7 @@ async fn revoke(worker: &mut Worker) -> Result<i64, Failed> {
     Ok(guarded::revision(response.header.as_ref()))
 }
 
-/// Never above what is recorded: the whole history must stay known.
+/// Compacts, staying behind the reference watcher so that the event log is complete.
 async fn compact(worker: &mut Worker) -> Result<i64, Failed> {
     let revision = worker.shared.recorded() - REVISIONS_KEPT;
     if revision < 1 {

@@ -1,4 +1,4 @@
-//! Registers, as Jepsen's test of etcd has them.
+//! Register workload, modelled on Jepsen's etcd test.
 
 use base::proto::etcdserverpb::{PutResponse, RangeResponse};
 use rand::Rng;
@@ -6,20 +6,20 @@ use serde_json::json;
 
 use super::{Worker, guarded};
 
-/// Registers that are in use at a time.
+/// Number of active registers.
 const REGISTERS: u64 = 3;
 
-/// Operations on a register before it is left for a new one: more are slow to check.
+/// Operations per register before it is retired. Longer histories are slow to check.
 const OPERATIONS: u64 = 120;
 
-/// Few, so that a comparison often holds.
+/// Number of distinct values. Small, so that CAS often succeeds.
 const VALUES: u32 = 5;
 
 pub(super) async fn step(worker: &mut Worker) {
     let epoch = worker.shared.unique() / (REGISTERS * OPERATIONS);
     let number = epoch * REGISTERS + worker.random.random_range(0..REGISTERS);
     let key = format!("register/{number}");
-    // Half of the clients only read: a writer waits long when there is no leader.
+    // Half of the clients only read, because writers block while there is no leader.
     match worker.random.random_range(0..2) {
         _ if worker.number.is_multiple_of(2) => read(worker, &key).await,
         0 => write(worker, &key).await,

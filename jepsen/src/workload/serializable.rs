@@ -1,4 +1,4 @@
-//! Values that grow, and reads of them without a quorum: each client asks one member.
+//! Serializable read workload: writes increasing values, with each client pinned to one member.
 
 use base::proto::etcdserverpb::{PutResponse, RangeRequest, RangeResponse};
 use rand::Rng;
@@ -9,7 +9,7 @@ use super::{Worker, guarded};
 const PREFIX: &str = "serializable/";
 const KEYS: u32 = 4;
 
-/// One client in this many only reads; with three members, each has clients of both kinds.
+/// Every n-th client only reads. With 3 members, each has both readers and writers.
 const READERS: usize = 2;
 
 pub(super) async fn step(worker: &mut Worker) {

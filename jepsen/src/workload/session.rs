@@ -1,9 +1,9 @@
-//! Clients that write keys of their own and read these and others', from time to time at another
-//! member.
+//! Session workload: clients write their own keys, read their own and others' keys, and
+//! occasionally switch members.
 //!
-//! Only its own process writes a key, ever greater values, one after the other. After a write of
-//! unknown outcome a client goes on as another process, and so with other keys: a late write then
-//! replaces nothing greater.
+//! Each key is written sequentially by one process, with increasing values. After an indeterminate
+//! write the client becomes a new process with new keys, so a late write never overwrites a higher
+//! value.
 
 use base::proto::etcdserverpb::{PutResponse, RangeResponse};
 use rand::Rng;
@@ -12,12 +12,13 @@ use serde_json::json;
 use super::{Worker, guarded};
 use crate::history::Process;
 
-/// Keys of a process.
+/// Keys per process.
 const KEYS: u32 = 2;
 
+/// Probability of switching members before an operation.
 const MOVING: f64 = 0.1;
 
-/// How far from its own number a process looks for others whose keys it reads.
+/// Maximum distance to the process IDs whose keys a process reads.
 const NEIGHBOURS: u64 = 12;
 
 pub(super) async fn step(worker: &mut Worker) {

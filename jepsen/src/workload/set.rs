@@ -1,4 +1,4 @@
-//! A set: each element is a key, put once.
+//! Set workload: each element is a key that is written once.
 
 use base::proto::etcdserverpb::{PutResponse, RangeResponse};
 use rand::Rng;
@@ -13,7 +13,7 @@ pub(super) async fn step(worker: &mut Worker) {
     if worker.random.random_range(0..10) > 0 {
         add(worker).await;
     } else {
-        // The failure is among the steps, too.
+        // The failure is already recorded as an op.
         let _ = read(worker, "read").await;
     }
 }

@@ -1,5 +1,5 @@
-//! Watchers of every kind: of a key or of many, from the past, from now or from the future, with
-//! filters, previous values and progress, at any member.
+//! Watch workload: key and range watches on any member, starting at past, current or future
+//! revisions, with random filters, `prev_kv` and progress notifications.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::{client::Failed, observer};
 const PREFIX: &str = "watch/";
 const KEYS: u32 = 6;
 
-/// How many of the clients watch.
+/// Number of clients that watch. The rest write.
 const WATCHERS: usize = 4;
 
-/// How far from the newest revision a watch begins.
+/// Maximum distance of a start revision from the latest revision.
 const REVISIONS_AROUND: i64 = 100;
 
 pub(super) async fn step(worker: &mut Worker) {
@@ -92,7 +92,7 @@ async fn delete(worker: &mut Worker, key: &str) -> Result<i64, Failed> {
     Ok(guarded::revision(response.header.as_ref()))
 }
 
-/// Several events of one revision, which no watcher may see apart.
+/// Writes several keys in one revision, whose events must be delivered atomically.
 async fn several(worker: &mut Worker) -> Result<i64, Failed> {
     let first = worker.random.random_range(0..KEYS);
     let puts = (0..3).map(|at| {

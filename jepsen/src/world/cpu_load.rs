@@ -1,4 +1,4 @@
-//! Processors that have something else to do.
+//! CPU load generator.
 
 use std::{
     hint,
@@ -11,7 +11,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-/// Threads that never rest, one for each processor; they end with this.
+/// One spinning thread per CPU. Stopped on drop.
 #[derive(Debug)]
 pub struct Busy {
     stop: Arc<AtomicBool>,
@@ -19,7 +19,8 @@ pub struct Busy {
 }
 
 impl Busy {
-    /// # Errors The system gives no more threads.
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
     pub fn start() -> Result<Busy> {
         let mut busy = Busy { stop: Arc::default(), threads: Vec::new() };
         for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {

@@ -1,5 +1,5 @@
-//! Running in namespaces of its own, so that whatever a run makes ends with the harness, however
-//! that ends: processes, mounts, networks.
+//! Runs the harness in private namespaces, so that its processes, mounts and networks are cleaned
+//! up however it exits.
 
 use std::{
     env,
@@ -11,31 +11,32 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use nix::sys::{prctl, signal::Signal};
 
-/// Set when the process that started this one holds the machine's lock.
+/// Environment variable set when the parent process holds the machine lock.
 pub const LOCKED: &str = "ORRERY_JEPSEN_LOCKED";
 
-/// Set for the harness's copy in the namespaces.
+/// Environment variable set in the re-executed process inside the namespaces.
 const INSIDE: &str = "ORRERY_JEPSEN_INSIDE";
 
-/// Each run has a directory in it; on a disk, so that syncing means something.
+/// Parent of the run directories. Must be on a real disk for fsync to be meaningful.
 const HOME: &str = "/var/tmp/orrery-jepsen";
 
 pub fn is_inside() -> bool {
     env::var_os(INSIDE).is_some()
 }
 
-/// Runs this program once more, with the same arguments, in namespaces of its own.
+/// Re-executes this binary with the same arguments in new namespaces.
 ///
-/// # Errors It can't: the harness needs root.
+/// # Errors
+/// Fails if not run as root.
 pub fn run_inside() -> Result<ExitCode> {
     ensure!(
         nix::unistd::geteuid().is_root(),
-        "the harness needs root: it makes networks and mounts"
+        "the harness requires root to create networks and mounts"
     );
     let program = env::current_exe()?;
     let namespaces = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
     if env::var_os(LOCKED).is_some() {
-        // When a set of runs is killed, its current run is, too.
+        // Exit when the parent suite is killed.
         prctl::set_pdeathsig(Signal::SIGKILL)?;
     }
     let status = Command::new("setpriv")
@@ -50,7 +51,7 @@ pub fn run_inside() -> Result<ExitCode> {
     Ok(ExitCode::from(code.unwrap_or(3)))
 }
 
-/// A directory of a run, removed at its end.
+/// Working directory of a run. Removed on drop.
 #[derive(Debug)]
 pub struct Workplace {
     path: PathBuf,
@@ -58,12 +59,13 @@ pub struct Workplace {
 }
 
 impl Workplace {
-    /// Makes one, and removes those whose runs were killed.
+    /// Creates a directory, and removes those left by killed runs.
     ///
-    /// # Errors A file or directory can't be made.
+    /// # Errors
+    /// Fails if a file or directory cannot be created.
     pub fn make() -> Result<Workplace> {
         fs::create_dir_all(HOME).with_context(|| HOME.to_owned())?;
-        // One at a time: a directory that is not locked yet would pass for abandoned.
+        // Serialize creation: a new directory that is not yet locked would appear abandoned.
         let home = File::open(HOME)?;
         home.lock()?;
         for entry in fs::read_dir(HOME)?.flatten() {
@@ -90,10 +92,10 @@ impl Drop for Workplace {
     }
 }
 
-/// The machine's lock, for as long as something must have the machine for itself; benches and fault
-/// tests take the same one.
+/// Takes the machine-wide lock that gives benchmarks and fault tests exclusive use of the host.
 ///
-/// # Errors The lock's file can't be made.
+/// # Errors
+/// Fails if the lock file cannot be created.
 pub fn machine() -> Result<Option<File>> {
     if env::var_os(LOCKED).is_some() {
         return Ok(None);

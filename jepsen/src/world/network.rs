@@ -1,8 +1,8 @@
-//! The network: each member in a namespace of its own, the harness as the router between them, and
-//! one set of rules for what is lost on the way.
+//! Test network: one namespace per member, routed through the harness, with one nftables rule set
+//! for faults.
 //!
-//! What members say to each other is forwarded, and what clients say to members comes from the
-//! harness itself, so the two can be broken separately.
+//! Peer traffic is forwarded, whereas client traffic originates in the harness, so the two can be
+//! disrupted independently.
 
 use std::{collections::BTreeSet, fmt::Write, net::Ipv4Addr};
 
@@ -11,35 +11,35 @@ use anyhow::{Context, Result};
 use crate::history::MemberIndex;
 use testkit::tool::{fed, run};
 
-/// What sends or receives: a member, or all clients.
+/// A traffic endpoint: one member, or all clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     Member(MemberIndex),
     Clients,
 }
 
-/// What the network does to packets.
+/// The active network faults.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Weather {
-    /// Ordered pairs between which nothing passes.
+    /// Directed links on which all packets are dropped.
     pub cut: BTreeSet<(Side, Side)>,
-    /// Ordered pairs, each with the percentage of packets that is lost.
+    /// Directed links with their packet loss percentage.
     pub lossy: Vec<(Side, Side, u32)>,
-    /// Ordered pairs whose connections are reset at the next packet.
+    /// Directed links whose connections are reset on the next packet.
     pub reset: BTreeSet<(Side, Side)>,
-    /// Whether what members say to each other goes through the harness's queue.
+    /// Whether peer traffic passes through the harness's NFQUEUE.
     pub queued: bool,
 }
 
-/// Number of the queue in which the harness holds packets back.
+/// NFQUEUE number used to delay packets.
 pub const QUEUE: u16 = 0;
 
-/// The namespaces and links that were made; they end with the harness.
+/// Handle to the member namespaces and links, which live until the harness exits.
 #[derive(Debug)]
 pub struct Network(());
 
 impl Network {
-    /// Makes namespaces and links for this many members, in the harness's own namespaces.
+    /// Creates a namespace and a veth link per member, inside the harness's namespaces.
     pub(super) fn make(members: usize) -> Result<Network> {
         run("ip", &["link", "set", "lo", "up"])?;
         std::fs::create_dir_all("/run/netns").context("/run/netns")?;
@@ -69,7 +69,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Sets the weather for packets from now on; all of it changes at once.
+    /// Replaces all network faults at once.
     pub fn set(&self, weather: &Weather) -> Result<()> {
         fed("nft", &["-f", "-"], &rules(weather))?;
         run("iptables", &["-t", "mangle", "-F", "FORWARD"])?;
@@ -81,18 +81,18 @@ impl Network {
         Ok(())
     }
 
-    /// How many packets the current rules have stopped.
+    /// Returns the number of packets dropped by the current rules.
     pub fn stopped(&self) -> Result<u64> {
         let listed = run("nft", &["list", "table", "ip", "jepsen"])?;
         let counters = listed.split("counter packets ").skip(1);
         Ok(counters.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum())
     }
 
-    /// Bounds what a member sends, in kilobits a second; `None` lifts the bound.
+    /// Limits a member's egress in kbit/s. `None` removes the limit.
     pub fn limit(&self, member: MemberIndex, kilobits: Option<u32>) -> Result<()> {
         let ns = namespace(member);
         let Some(kilobits) = kilobits else {
-            // There is none to delete if the member was never limited.
+            // Fails harmlessly if the member had no limit.
             let _ = run("tc", &["-n", &ns, "qdisc", "del", "dev", "eth0", "root"]);
             return Ok(());
         };
@@ -102,7 +102,7 @@ impl Network {
         run("tc", &[&device[..], &shape[..]].concat()).map(drop)
     }
 
-    /// All ordered pairs between two groups of members, both ways.
+    /// Returns the links between two groups of members, in both directions.
     pub fn between(left: &[MemberIndex], right: &[MemberIndex]) -> BTreeSet<(Side, Side)> {
         let mut pairs = BTreeSet::new();
         for (one, other) in
@@ -115,7 +115,7 @@ impl Network {
     }
 }
 
-/// The namespace of a member, as `nsenter` finds it.
+/// Returns the name of a member's network namespace.
 pub fn namespace(member: MemberIndex) -> String {
     format!("m{member}")
 }
@@ -133,10 +133,10 @@ fn gateway(member: MemberIndex) -> Ipv4Addr {
 }
 
 fn octet(member: MemberIndex) -> u8 {
-    u8::try_from(member).expect("a run has few members")
+    u8::try_from(member).expect("too many members")
 }
 
-/// Rules for nft: the whole table is replaced in one transaction.
+/// Renders an nft script that replaces the whole table in one transaction.
 fn rules(weather: &Weather) -> String {
     let mut chains = [String::new(), String::new(), String::new()];
     let mut add = |from: Side, to: Side, verdict: &str| {
@@ -146,7 +146,7 @@ fn rules(weather: &Weather) -> String {
             }
             (Side::Clients, Side::Member(to)) => (1, format!("ip daddr {}", address(to))),
             (Side::Member(from), Side::Clients) => (2, format!("ip saddr {}", address(from))),
-            // Clients do not talk to each other.
+            // There is no traffic between clients.
             (Side::Clients, Side::Clients) => return,
         };
         let _ = writeln!(chains[chain], "    {ends} {verdict}");

@@ -1,5 +1,5 @@
-//! Packets between members on their way through the harness: held back, reordered, sent twice. The
-//! kernel's own emulation is not in every kernel; this needs only its queue.
+//! Delays, reorders and duplicates peer packets in user space. Uses NFQUEUE because not every
+//! kernel has netem.
 
 use std::{
     cmp::Reverse,
@@ -21,23 +21,23 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::network::QUEUE;
 
-/// Packets that wait at once; more than a run's members have under way.
+/// Queue length. Exceeds the number of packets in flight in any run.
 const WAITING_MAX: u32 = 65_536;
 
-/// How exactly delays are kept.
+/// Delay resolution.
 const TICK: Duration = Duration::from_micros(200);
 
-/// What becomes of a packet.
+/// Shaping applied to each packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Treatment {
     pub delay: Duration,
-    /// The most that is added to it at random: packets overtake each other.
+    /// Maximum random extra delay, which reorders packets.
     pub jitter: Duration,
-    /// Percentage of packets that are sent twice.
+    /// Percentage of packets duplicated.
     pub twice_percent: u32,
 }
 
-/// The thread that holds packets; it ends with this.
+/// Handle to the packet shaping thread. Stopped on drop.
 #[derive(Debug)]
 pub struct Packets {
     treatment: Arc<Mutex<Treatment>>,
@@ -47,13 +47,14 @@ pub struct Packets {
 }
 
 impl Packets {
-    /// # Errors The kernel has no such queue, or another process has it.
+    /// # Errors
+    /// Fails if NFQUEUE is unavailable or bound by another process.
     pub fn start(seed: u64) -> Result<Packets> {
         let mut queue = Queue::open().context("NFQUEUE")?;
         queue.bind(QUEUE).context("NFQUEUE")?;
         queue.set_queue_max_len(QUEUE, WAITING_MAX).context("NFQUEUE")?;
         queue.set_nonblocking(true);
-        // Raw sockets take whole packets, which is how one is sent a second time.
+        // Duplicates are sent through a raw socket, which accepts whole packets.
         let raw = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(IPPROTO_RAW)))?;
         let (treatment, handled) = (Arc::new(Mutex::default()), Arc::new(AtomicU64::new(0)));
         let stop = Arc::new(AtomicBool::new(false));
@@ -80,7 +81,7 @@ impl Packets {
         *self.treatment.lock().unwrap_or_else(PoisonError::into_inner) = treatment;
     }
 
-    /// Packets that have come by.
+    /// Returns the number of packets processed.
     pub fn handled(&self) -> u64 {
         self.handled.load(Ordering::Relaxed)
     }
@@ -95,7 +96,7 @@ impl Drop for Packets {
     }
 }
 
-/// `IPPROTO_RAW`: the packet comes with its header.
+/// Raw IP protocol: the caller supplies the IP header.
 const IPPROTO_RAW: i32 = 255;
 
 struct Post {
@@ -114,7 +115,7 @@ impl Post {
             match self.queue.recv() {
                 Ok(message) => self.keep(message, treatment),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // The kernel dropped some because the queue was full: loss, as in any network.
+                // The queue overflowed and the kernel dropped packets. Treat it as ordinary loss.
                 Err(_) => return,
             }
         }
@@ -135,7 +136,7 @@ impl Post {
         while self.waiting.peek().is_some_and(|Reverse(next)| next.due <= now) {
             let Some(Reverse(mut next)) = self.waiting.pop() else { return };
             next.message.set_verdict(Verdict::Accept);
-            // An error means that the packet is gone already.
+            // An error means that the packet was already dropped.
             let _ = self.queue.verdict(next.message);
         }
     }
@@ -144,7 +145,7 @@ impl Post {
         let packet = message.get_payload();
         if let Some(to) = packet.get(16..20).and_then(|octets| <[u8; 4]>::try_from(octets).ok()) {
             let to = SocketAddrV4::new(Ipv4Addr::from(to), 0);
-            // A copy that can't be sent is one fault less.
+            // Best effort: a failure only means one duplicate fewer.
             let _ = self.raw.send_to(packet, &to.into());
         }
     }

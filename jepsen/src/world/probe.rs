@@ -1,4 +1,4 @@
-//! What this machine can do to members, found by trying.
+//! Probes which faults this host supports.
 
 use std::path::Path;
 
@@ -7,16 +7,17 @@ use anyhow::Result;
 use super::{World, packets::Packets};
 use testkit::tool::run;
 
-/// One ability, and why it is not there.
+/// A fault injection capability and, if it is missing, the reason.
 #[derive(Debug)]
 pub struct Ability {
     pub name: &'static str,
     pub missing: Option<String>,
 }
 
-/// Tries each way to break something, in hosts made for it.
+/// Tries each fault mechanism on scratch hosts.
 ///
-/// # Errors Not even hosts can be made, so there can be no runs.
+/// # Errors
+/// Fails if hosts cannot be created, in which case no test can run.
 pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Ability>> {
     let world = World::make(directory, 2)?;
     let disk = &world.disks[0];
@@ -25,7 +26,7 @@ pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Ability>
         missing: tried.err().map(|error| format!("{error:#}")),
     };
     let mut found = vec![
-        ability("networks of their own: partitions, loss, resets", Ok(())),
+        ability("network namespaces: partitions, loss, resets", Ok(())),
         ability("bandwidth", {
             world.network.limit(0, Some(1000)).and_then(|()| {
                 run("tc", &["-n", "m0", "qdisc", "show"]).map(drop)?;
@@ -36,15 +37,15 @@ pub fn probe(directory: &Path, clock_shim: Option<&Path>) -> Result<Vec<Ability>
         ability("power loss", disk.cut_power().and_then(|()| disk.restore_power())),
         ability("full disks", disk.fill(1 << 20).and_then(|()| disk.empty())),
         ability("slow disks", disk.throttle(20).and_then(|()| disk.throttle(0))),
-        ability("monotonic clocks with other bases", {
+        ability("monotonic clock offsets", {
             run("unshare", &["-T", "--monotonic", "1000", "true"]).map(drop)
         }),
     ];
     found.push(Ability {
-        name: "wall clocks that jump",
+        name: "wall clock jumps",
         missing: match clock_shim {
             Some(_) => None,
-            None => Some("the preloaded library is not built".to_owned()),
+            None => Some("the clock shim is not built".to_owned()),
         },
     });
     Ok(found)

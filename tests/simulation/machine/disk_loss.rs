@@ -1,4 +1,4 @@
-//! A machine that loses its disk, and joins again as another member.
+//! Disk loss: a wiped machine rejoins the cluster as a new member.
 
 use std::sync::{
     Arc,
@@ -14,20 +14,20 @@ use server::node::{
 
 use super::{Death, MEMBERS, Machine, host, id};
 
-/// What a machine's flags and its data directory say of joining.
+/// Join-related flags and data directory state of a machine.
 #[derive(Clone, Default)]
 pub(crate) struct Joining {
-    /// It has `--join`.
+    /// Whether `--join` is set.
     pub is_on: bool,
-    /// The name of another member, by mistake.
+    /// Another member's name, simulating a misconfiguration.
     pub wrong_name: Option<String>,
     wipes: u64,
-    /// The cluster has told it that it is on the list.
+    /// Set once the cluster has added the member.
     is_bound: Arc<AtomicBool>,
 }
 
 impl Machine {
-    /// That of the member which it has now.
+    /// Returns the ID of the machine's current member.
     pub(crate) fn id(&self) -> MemberId {
         id(self.index + MEMBERS * usize::try_from(self.joining.wipes).unwrap())
     }
@@ -44,7 +44,7 @@ impl Machine {
         self.joining = Joining { wipes: self.joining.wipes + 1, is_on: true, ..Joining::default() };
     }
 
-    /// Whether its member is on the list, and no learner.
+    /// Returns whether the member has joined and is not a learner.
     pub(crate) fn votes(&self) -> bool {
         let running =
             self.process.as_ref().and_then(|it| it.shared.lock().unwrap().running.clone());
@@ -61,7 +61,7 @@ impl Machine {
 }
 
 impl Joining {
-    /// What the command line does before a member starts.
+    /// Joins the cluster if needed, as the CLI does before starting a member.
     pub(super) async fn before_start(self, mut options: Options) -> Options {
         if self.wipes == 0 {
             return options;

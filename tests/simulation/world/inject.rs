@@ -1,4 +1,4 @@
-//! What each fault does to the machines and the network of a run.
+//! Injects faults into the simulated machines and network.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl World {
                 self.coverage.transfers += 1;
                 let from = usize::try_from(leader.0 - 1).unwrap() % MEMBERS;
                 let mut request = Request::MoveLeader(self.machines[to].id());
-                // A third of the transfers is cancelled, at one of its first three waits.
+                // Cancel a third of the transfers, at one of their first 3 pending polls.
                 if let waits @ 1..=3 = (self.shared.history.ms() % 9) as u32 {
                     request = Request::Cancelled(waits, Box::new(request));
                 }
@@ -63,7 +63,7 @@ impl World {
                 }
             }
             Fault::Compact { keep } => {
-                // The watcher of everything must stay able to tell the whole history.
+                // Never compact past the full-keyspace watcher: the checker needs every event.
                 let revision = self.shared.history.book().watchers[0].next - 1 - keep;
                 if revision > 1 {
                     self.coverage.compactions += 1;
@@ -93,13 +93,13 @@ impl World {
         if !self.machines[index].is_up() {
             return;
         }
-        self.note(format!("m{} dies: {death:?}", index + 1));
+        self.note(format!("m{} crashes: {death:?}", index + 1));
         self.coverage.snapshots += self.machines[index].snapshots();
         match death {
             Death::Kill => self.coverage.kills += 1,
             Death::PowerLoss => {
                 self.coverage.power_losses += 1;
-                // Nobody closes connections on its behalf: the others must notice.
+                // A power loss closes no connections, so peers must detect it themselves.
                 let others = (0..MEMBERS).filter(|other| *other != index);
                 let ways: Vec<_> =
                     others.flat_map(|other| [(index, other), (other, index)]).collect();

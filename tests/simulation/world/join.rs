@@ -1,5 +1,5 @@
-//! Among all other faults a member loses its disk, joins again and takes its own place. Some first
-//! come with the name of another member. All compare digests meanwhile, and must find no damage.
+//! Rejoin under faults: a member loses its disk, rejoins and replaces itself. In some runs it first
+//! uses another member's name. Consistency checks run throughout and must find no corruption.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use super::{
     Action, FAULTS_FROM_MS, FAULTS_UNTIL_MS, Finding, Report, World, run_prepared,
 };
 
-/// In milliseconds of peace. Each step may wait for a connection that a cut has left half open.
+/// Fault-free time allowed for the rejoin. Each step may wait on a connection left half-open by a
+/// partition.
 const PATIENCE: u64 = 60_000;
 
 pub(crate) fn run(seed: u64) -> Result<Report, Finding> {
@@ -44,7 +45,7 @@ impl World {
         self.die(index, Death::Kill, 50);
     }
 
-    /// Lets time go by until every machine that was wiped has a voter again.
+    /// Advances time until every wiped machine is a voter again.
     pub(super) fn until_joined(&mut self) -> Result<(), String> {
         for _ in 0..PATIENCE {
             if self.machines.iter().all(|machine| !machine.is_wiped() || machine.votes()) {
@@ -52,15 +53,15 @@ impl World {
             }
             self.step()?;
         }
-        Err("the member that lost its disk has not come back".to_owned())
+        Err("wiped member did not rejoin".to_owned())
     }
 }
 
-/// Run alone, as the others of its kind in `cluster.rs`.
+/// Failpoints are process-wide, so run this test alone.
 #[test]
-#[ignore = "breaks what the others test"]
+#[ignore = "sets a process-wide failpoint"]
 fn a_leader_that_removes_whom_the_quorum_needs_is_found() {
     fail::cfg("join-unguarded", "return").unwrap();
-    let finding = (1..=40).find_map(|seed| run(seed).err()).expect("no seed finds it");
-    eprintln!("found: {}", finding.what);
+    let finding = (1..=40).find_map(|seed| run(seed).err()).expect("bug not detected");
+    eprintln!("detected: {}", finding.what);
 }

@@ -1,4 +1,4 @@
-//! Runs in which all clients share the smallest budget, and some want far more of it.
+//! Rate limiting under faults: all clients share the minimum rate limit, and some far exceed it.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ fn leases_elections_and_heartbeats_go_on_when_the_budget_is_overdrawn() {
     world.carry_out(async move {
         assert!(set_budgets(&shared, member).await);
         shared.call(member, Request::Grant(LeaseGrantRequest { id: 31, ttl: 4 })).await.unwrap();
-        // 5,939 units, which take fifteen seconds to pay.
+        // Costs 5,939 request units, or 15 s of budget.
         let dear = PutRequest { value: vec![0; 600_000].into(), ..put("dear", String::new(), 0) };
         shared.write(member, Operation::Put(dear)).await.unwrap();
     });

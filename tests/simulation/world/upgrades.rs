@@ -1,5 +1,4 @@
-//! Which program a machine runs: some clusters are upgraded member by member, and taken back, while
-//! everything else goes on.
+//! Mixed-version clusters: some runs upgrade and downgrade members one at a time under faults.
 
 use base::types::Format;
 use rand::{Rng, seq::IndexedRandom};
@@ -9,26 +8,27 @@ use super::{
     World,
 };
 
-/// What the older program knows, and the newer one.
+/// Newest formats supported by the old and the new binary.
 pub(super) const OLDER: Format = Format::FIRST;
 const NEWER: Format = Format::CONNECTS;
 
 impl World {
-    /// In half of all runs.
+    /// Enables mixed versions in half of the runs.
     pub(super) fn plan_upgrades(&mut self) {
         if self.random.random_bool(0.5) {
             self.programs = &[OLDER, NEWER, NEWER];
         }
     }
 
-    /// Whoever runs a cluster does not go back behind what a member has noted.
+    /// Picks the binary for the next start. Like an operator, never downgrades below a format that
+    /// any member has persisted.
     pub(super) fn choose_program(&mut self, index: usize) {
         let chosen = *self.programs.choose(&mut self.random).unwrap();
         let noted = self.machines.iter().map(|machine| machine.noted()).max();
         self.machines[index].program = noted.unwrap_or_default().max(chosen);
     }
 
-    /// The upgrade comes to its end.
+    /// Completes the rolling upgrade.
     pub(super) fn upgrade_all(&mut self) {
         if self.programs.contains(&NEWER) {
             self.programs = &[NEWER];
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// Whether all members came to be ready for the newer format.
+    /// Returns whether all members have persisted the newer format.
     pub(super) fn is_raised(&self) -> bool {
         self.machines.iter().all(|machine| machine.noted() == NEWER)
     }

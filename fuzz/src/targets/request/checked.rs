@@ -1,4 +1,4 @@
-//! What the short way leads to: a KV service that checks requests, and answers with nothing.
+//! KV service behind the fast path: validates requests and returns empty responses.
 
 use tonic::{Request, Response, Status, async_trait};
 
@@ -53,10 +53,10 @@ impl Kv for Checked {
     }
 
     async fn range_stream(&self, _: Request<RangeRequest>) -> Answered<Messages> {
-        panic!("a stream has gone the short way")
+        panic!("streaming call took the fast path")
     }
 
     async fn compact(&self, _: Request<CompactionRequest>) -> Answered<CompactionResponse> {
-        panic!("a call for root has gone the short way")
+        panic!("root-only call took the fast path")
     }
 }

@@ -1,4 +1,4 @@
-//! Clients are served while a quorum lives.
+//! Availability checker: clients must be served while a quorum is up.
 
 use super::say;
 use crate::{
@@ -6,14 +6,14 @@ use crate::{
     history::{Fault, History, Nanos},
 };
 
-/// A fault that has no more than this left may be over before a leader is elected.
+/// Gaps starting this close to a fault's end are ignored: it may end before a leader is elected.
 const FAULT_MIN: Nanos = 5_000_000_000;
 
-/// Longest time that may pass without an acknowledgement.
+/// Maximum time without an acknowledgement.
 const SILENCE_MAX: Nanos = 10_000_000_000;
 
-/// While a fault that left a quorum was on, something was acknowledged in each span of
-/// [`SILENCE_MAX`]. Expects the moments in order.
+/// Checks that no gap exceeds [`MAX_GAP`] during faults that preserve a quorum. `acks` must be
+/// sorted.
 pub(super) fn check(history: &History, acknowledged: &[Nanos]) -> Checked {
     let mut findings = Findings::new("availability");
     let clients_end = match history.run.duration {
@@ -42,20 +42,20 @@ pub(super) fn check(history: &History, acknowledged: &[Nanos]) -> Checked {
         }
     }
     if findings.is_empty() {
-        findings.not_due("no fault of some length left a quorum".into());
+        findings.not_due("no long fault preserved a quorum".into());
     }
-    findings.note(format!("longest silence that counts {}, {excused} excused", seconds(longest)));
+    findings.note(format!("longest gap {}, {excused} excused", seconds(longest)));
     findings.finish()
 }
 
-/// A time in which nothing was acknowledged.
+/// An interval without acknowledgements.
 struct Silence {
     from: Nanos,
     until: Nanos,
 }
 
-/// The silences that begin during a fault, long enough before its end. One that outlasts the
-/// clients counts only if it was already too long when they ended.
+/// Returns the gaps that start during `fault`, at least [`FAULT_MIN`] before its end. A gap that
+/// outlasts the workload counts only if it was already too long by then.
 fn silences(fault: &Fault, acknowledged: &[Nanos], clients_end: Nanos) -> Vec<Silence> {
     let first = acknowledged.partition_point(|at| *at < fault.began);
     let inside = acknowledged[first..].iter().copied().take_while(|at| *at < fault.ended);
@@ -68,8 +68,8 @@ fn silences(fault: &Fault, acknowledged: &[Nanos], clients_end: Nanos) -> Vec<Si
         .collect()
 }
 
-/// Whether there may have been no quorum after all: a fault that leaves none was on or not yet
-/// recovered from, or this fault and others together hit too many members.
+/// Returns whether quorum may have been lost anyway: a quorum-breaking fault was active or not yet
+/// recovered from, or overlapping faults together hit too many members.
 fn is_excused(own: usize, silence: &Silence, history: &History) -> bool {
     let until = silence.until.min(silence.from + SILENCE_MAX);
     let is_on = |fault: &Fault| {

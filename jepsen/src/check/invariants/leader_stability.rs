@@ -1,4 +1,4 @@
-//! Nobody loses the lead without need.
+//! Leader stability checker: mild degradation must not cause an election.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use crate::{
     history::{Fault, History},
 };
 
-/// What a working cluster bears without a change of leader, by the nemesis's name.
+/// Name of the nemesis that a healthy cluster must tolerate without a leader change.
 const BEARABLE: &str = "rough";
 
-/// `None` for a run with faults that may cost a leader.
+/// Returns `None` for nemeses that may legitimately change the leader.
 pub(super) fn check(history: &History) -> Option<Checked> {
     if history.run.nemesis != BEARABLE {
         return None;
@@ -21,13 +21,13 @@ pub(super) fn check(history: &History) -> Option<Checked> {
         let terms = terms(history, fault);
         findings.looked_at(terms.len());
         findings.demand(terms.len() <= 1, || {
-            format!("{} changes of leader, in terms {terms:?}: {}", terms.len() - 1, say(fault))
+            format!("{} leader changes, in terms {terms:?}: {}", terms.len() - 1, say(fault))
         });
     }
     Some(findings.finish())
 }
 
-/// The terms in which somebody led during the fault.
+/// Returns the terms that had a leader during the fault.
 fn terms(history: &History, fault: &Fault) -> BTreeSet<u64> {
     let during = history.samples.iter().filter(|it| (fault.began..fault.ended).contains(&it.at));
     let states = during.filter_map(|sample| sample.state.as_ref());

@@ -1,4 +1,4 @@
-//! A good run, and everything that can be wrong with it.
+//! Tests the common checkers by mutating a valid history.
 
 use serde_json::json;
 
@@ -13,7 +13,7 @@ use crate::{
 
 const SECOND: Nanos = 1_000_000_000;
 
-/// Three members, a request a second for a minute, one of them killed for 20 seconds.
+/// Returns a valid run: 3 members, 1 request/s for 60 s, and one member killed for 20 s.
 fn good() -> History {
     let step = |at: Nanos| ok("read", json!(null), json!(1)).at(at * SECOND, at * SECOND + 1);
     History {
@@ -35,7 +35,7 @@ fn part(history: &History, name: &str) -> Checked {
     parts.next().unwrap()
 }
 
-/// The result of one check for the good run after a change.
+/// Applies `change` to the valid history and returns the named checker's result.
 #[track_caller]
 fn changed(name: &str, change: impl FnOnce(&mut History)) -> Checked {
     let mut history = good();
@@ -98,7 +98,7 @@ fn panics_and_sudden_ends_are_found() {
     let panicked = |it: &mut History| it.ending.panics.push((2, "thread panicked".into()));
     violated(changed("alive", panicked), "member 2: thread panicked");
     let ended = |it: &mut History| it.ending.ended_alone.push((1, "exit status 101".into()));
-    violated(changed("alive", ended), "member 1 ended by itself: exit status 101");
+    violated(changed("alive", ended), "member 1 exited unexpectedly: exit status 101");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_cluster_that_does_not_recover_is_found() {
         "recovered only after 31.000000 s",
     );
     valid(changed("recovery", |it| it.faults[0].recovered = Some(59 * SECOND)));
-    violated(changed("recovery", |it| it.ending.healed_in = None), "did not agree");
+    violated(changed("recovery", |it| it.ending.healed_in = None), "did not converge");
 }
 
 #[test]
@@ -129,9 +129,10 @@ fn recovery_counts_from_when_there_was_a_quorum_again() {
 fn silence_while_a_quorum_lives_is_found() {
     valid(changed("availability", silent(11, 20)));
     violated(changed("availability", silent(11, 23)), "nothing acknowledged for 13.0");
-    // The silence began late in the fault, but early enough to count.
+    // The gap starts late in the fault, but early enough to count.
     violated(changed("availability", silent(24, 40)), "nothing acknowledged for 17.0");
-    // Late in the fault the deadline for recovery takes over; silence before it does not count.
+    // Near the end of the fault, the recovery deadline applies instead. Time before the fault does
+    // not count.
     valid(changed("availability", silent(27, 60)));
     violated(changed("availability", silent(0, 60)), "nothing acknowledged for 50.0");
 }
@@ -161,7 +162,7 @@ fn silence_without_a_quorum_is_excused() {
     let no_quorum =
         Fault { quorum_lives: false, ..fault("kill-all", &[0, 1, 2], 12 * SECOND, 14 * SECOND) };
     valid(changed("availability", with(no_quorum)));
-    // Two faults that each leave a quorum, but not together.
+    // Each fault preserves a quorum, but together they do not.
     valid(changed("availability", with(fault("pause", &[1], 12 * SECOND, 14 * SECOND))));
     let harmless = [
         fault("pause", &[0], 12 * SECOND, 14 * SECOND),
@@ -182,7 +183,7 @@ fn silence_without_a_quorum_is_excused() {
 fn a_run_in_which_nothing_happened_is_no_pass() {
     unknown(changed("coverage", |it| it.steps.clear()), "nothing was acknowledged");
     unknown(changed("coverage", |it| it.faults.clear()), "kill did nothing");
-    unknown(changed("coverage", |it| it.faults[0].evidence = None), "nothing shows");
+    unknown(changed("coverage", |it| it.faults[0].evidence = None), "no evidence");
     let one_of_two = |it: &mut History| {
         let shy = Fault { evidence: None, ..it.faults[0].clone() };
         it.faults.push(shy);
@@ -201,10 +202,10 @@ fn a_leader_that_changes_in_rough_weather_is_found() {
                 member: 0,
                 state: Some(MemberState { leads: true, term, ..MemberState::default() }),
             };
-            // The one before may be that of the beginning.
+            // The first sample precedes the fault and may be from the initial election.
             history.samples = [(1, 1), (20, terms[0]), (30, terms[1])].map(sample).into();
         }
     };
     valid(changed("steady", rough([3, 3])));
-    violated(changed("steady", rough([3, 5])), "1 changes of leader, in terms {3, 5}");
+    violated(changed("steady", rough([3, 5])), "1 leader changes, in terms {3, 5}");
 }

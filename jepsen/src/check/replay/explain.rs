@@ -1,4 +1,4 @@
-//! Which request made which revision.
+//! Attributes each revision to the request that created it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,17 +12,18 @@ use orrery_model::{KeySpace, Map};
 use super::{as_answer, changed, operation, same};
 use crate::history::{Answer, Call, History, Nanos, Outcome, Request};
 
-/// Keys that the server's own services write: the history does not say which request wrote one.
+/// Prefixes written by the lock and election services. Such writes cannot be attributed to a
+/// request.
 const SERVICES: [&[u8]; 2] = [b"lock/", b"election/"];
 
 pub(super) struct Explained<'a> {
-    /// Acknowledged writes by the revision that they say they made.
+    /// Acknowledged writes, by response revision.
     acknowledged: BTreeMap<i64, Vec<&'a Call>>,
-    /// Writes of unknown outcome whose effect has not been seen.
+    /// Indeterminate writes not yet matched to a revision.
     unknown: Vec<&'a Call>,
     unknown_used: u64,
     leases: BTreeMap<i64, i64>,
-    /// When each revision was asked for, where that is known.
+    /// Invocation time of the request behind each revision, if known.
     asked: BTreeMap<i64, Nanos>,
 }
 
@@ -62,7 +63,7 @@ impl<'a> Explained<'a> {
         explained
     }
 
-    /// Every lease that may have been granted, with its time to live.
+    /// Returns every lease that may have been granted, with its TTL.
     pub(super) fn leases(&self) -> impl Iterator<Item = (i64, i64)> + '_ {
         self.leases.iter().map(|(id, ttl)| (*id, *ttl))
     }
@@ -71,12 +72,12 @@ impl<'a> Explained<'a> {
         self.unknown_used
     }
 
-    /// When the request that made a revision was sent; `None` if it is not known.
+    /// Returns the invocation time of the request that created `revision`, if known.
     pub(super) fn asked(&self, revision: i64) -> Option<Nanos> {
         self.asked.get(&revision).copied()
     }
 
-    /// Finds what made this revision, and applies it to the model.
+    /// Finds the cause of `revision` and applies it to the model.
     pub(super) fn next(
         &mut self,
         model: &mut KeySpace,
@@ -88,17 +89,17 @@ impl<'a> Explained<'a> {
         if let Some(calls) = self.acknowledged.remove(&revision) {
             let [call] = calls.as_slice() else {
                 return Err(format!(
-                    "{} writes say that they made {revision}: {calls:?}",
+                    "{} writes claim revision {revision}: {calls:?}",
                     calls.len()
                 ));
             };
             let (answer, map) = answer(model, call)?
-                .ok_or_else(|| format!("{call:?} changes nothing, and says it made {revision}"))?;
+                .ok_or_else(|| format!("{call:?} is a no-op but claims revision {revision}"))?;
             if let Outcome::Ok(told) = &call.outcome {
                 same(call, told, &answer)?;
             }
             if map != after {
-                return Err(format!("revision {revision} is of {call:?}, events are {events:?}"));
+                return Err(format!("revision {revision}: {call:?} does not match {events:?}"));
             }
             self.asked.insert(revision, call.began);
             model.push(map);
@@ -119,15 +120,15 @@ impl<'a> Explained<'a> {
             model.push(after);
             return Ok(());
         }
-        Err(format!("nobody asked for revision {revision}: {events:?}"))
+        Err(format!("no request explains revision {revision}: {events:?}"))
     }
 
-    /// Every acknowledged write must have turned up among the revisions.
+    /// Checks that every acknowledged write was matched to a revision.
     pub(super) fn check_all_used(&self, last: i64) -> Result<(), String> {
         match self.acknowledged.iter().next() {
             None => Ok(()),
             Some((revision, calls)) => {
-                Err(format!("acknowledged at {revision}, and lost: {calls:?} (last is {last})"))
+                Err(format!("lost acknowledged write at {revision}: {calls:?} (last is {last})"))
             }
         }
     }
@@ -148,7 +149,7 @@ impl<'a> Explained<'a> {
         })
     }
 
-    /// Whether exactly the keys of one lease are deleted: it has expired, or was revoked.
+    /// Returns whether `events` delete exactly the keys of one lease, as on expiry or revocation.
     fn is_end_of_a_lease(&self, model: &KeySpace, before: &Map, events: &[Event]) -> bool {
         let deleted: BTreeSet<Bytes> = events
             .iter()
@@ -164,7 +165,7 @@ impl<'a> Explained<'a> {
     }
 }
 
-/// The model's answer to a write, and the store after it; `None` when nothing changes.
+/// Returns the model's response to a write and the resulting state, or `None` for a no-op.
 fn answer(model: &KeySpace, call: &Call) -> Result<Option<(Answer, Map)>, String> {
     let operation: Option<Operation> = operation(&call.request);
     let Some(operation) = operation else { return Ok(None) };
@@ -172,12 +173,12 @@ fn answer(model: &KeySpace, call: &Call) -> Result<Option<(Answer, Map)>, String
         Ok((reply, Some(map))) => Ok(Some((as_answer(reply)?, map))),
         Ok((_, None)) => Ok(None),
         Err(refused) => {
-            Err(format!("{call:?} is to be refused after {}: {refused:?}", model.revision()))
+            Err(format!("{call:?} should be rejected after {}: {refused:?}", model.revision()))
         }
     }
 }
 
-/// The store after some events.
+/// Returns the state after applying `events`.
 fn carried_out(before: &Map, events: &[Event]) -> Result<Map, String> {
     let mut map = before.clone();
     for event in events {

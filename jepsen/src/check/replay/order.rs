@@ -1,10 +1,10 @@
-//! The order of revisions against real time.
+//! Checks revision order against real time.
 
 use super::{Explained, RECORD, changed};
 use crate::history::{Answer, Call, History, Nanos, Outcome, Request};
 
-/// Nothing that was known when a request began may be missing from its answer, and nothing may be
-/// in it that was asked for only after it ended.
+/// Checks that each response reflects all revisions observed before its invocation, and no write
+/// invoked after its completion.
 pub(super) fn check(history: &History, explained: &Explained<'_>) -> Result<(), String> {
     let mut known: Vec<(Nanos, i64)> = history
         .calls
@@ -25,16 +25,16 @@ pub(super) fn check(history: &History, explained: &Explained<'_>) -> Result<(), 
         let Some(told) = revision(call) else { continue };
         let makes_one = matches!(&call.outcome, Outcome::Ok(answer) if changed(answer));
         if told < newest + i64::from(makes_one) {
-            return Err(format!("revision {newest} was known before {call:?}"));
+            return Err(format!("revision {newest} was observed before {call:?}"));
         }
         if explained.asked(told).is_some_and(|asked| asked > call.ended) {
-            return Err(format!("{call:?} tells of a write that had not been asked for"));
+            return Err(format!("{call:?} observed a write that was not yet invoked"));
         }
     }
     Ok(())
 }
 
-/// The revision that an answer gives, if it is about the key space.
+/// Returns the response revision of a successful KV call.
 fn revision(call: &Call) -> Option<i64> {
     match &call.outcome {
         Outcome::Ok(answer) => match answer {
@@ -56,7 +56,7 @@ fn events(history: &History) -> impl Iterator<Item = (Nanos, i64)> + '_ {
     })
 }
 
-/// Only a request that allows an old answer may be given one.
+/// Only serializable reads may be stale.
 fn must_be_new(call: &Call) -> bool {
     !matches!(&call.request, Request::Range(range) if range.serializable)
 }

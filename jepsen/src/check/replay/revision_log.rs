@@ -1,4 +1,4 @@
-//! What happened, by revision, as the watchers of everything saw it.
+//! The event log of a run, as observed by the reference watchers.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use base::proto::mvccpb::Event;
 use super::{Fault, RECORD};
 use crate::history::{History, Nanos};
 
-/// The events of each revision from 2 on, with the time at which they were first seen.
+/// Events of each revision from 2 on, with the time they were first observed.
 pub(in crate::check) struct Story {
     revisions: BTreeMap<i64, (Nanos, Vec<Event>)>,
     last: i64,
 }
 
 impl Story {
-    /// Merges what the records saw; each may have started again and repeated events.
+    /// Merges the reference watchers' streams, which may overlap after reconnects.
     pub(in crate::check) fn of(history: &History) -> Result<Story, Fault> {
         let mut revisions: BTreeMap<i64, (Nanos, Vec<Event>)> = BTreeMap::new();
         let records = history.watches.iter().filter(|watch| watch.name.starts_with(RECORD));
@@ -31,7 +31,7 @@ impl Story {
             }
             for (revision, (at, events)) in seen {
                 match revisions.get_mut(&revision) {
-                    // The last revision of a stream that broke may lack some of its events.
+                    // The last revision of a broken stream may be incomplete.
                     Some(known) => {
                         known.0 = known.0.min(at);
                         if known.1.len() < events.len() {
@@ -43,17 +43,17 @@ impl Story {
             }
         }
         if !any {
-            return Err(Fault::Unknown("nobody watched everything".to_owned()));
+            return Err(Fault::Unknown("no reference watcher".to_owned()));
         }
         let last = revisions.keys().next_back().copied().unwrap_or(1);
         let known = history.ending.hash_revision;
         if known > 0 && last < known {
-            let text = format!("the records saw {last} revisions of {known}");
+            let text = format!("reference watchers saw {last} of {known} revisions");
             return Err(Fault::Unknown(text));
         }
         for revision in 2..=last {
             if !revisions.contains_key(&revision) {
-                let text = format!("revision {revision} of {last} was told to no record");
+                let text = format!("no watcher received revision {revision} of {last}");
                 return Err(Fault::Violated(text));
             }
         }

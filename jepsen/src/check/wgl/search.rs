@@ -1,4 +1,4 @@
-//! The search for an order, depth first with an explicit stack.
+//! Depth-first linearization search with an explicit stack.
 
 use std::{
     collections::HashMap,
@@ -8,41 +8,42 @@ use std::{
 use super::{Answer, Model, Proof, Timed};
 use crate::history::Nanos;
 
-/// Configurations to remember, of about 250 bytes each: a quarter of a gigabyte.
+/// Cache limit. At about 250 bytes per configuration, this is 250 MB.
 const CONFIGURATIONS_MAX: usize = 1_000_000;
 
-/// Configurations between two looks at the clock.
+/// Number of configurations between timeout checks.
 const BETWEEN_LOOKS: usize = 1024;
 
-/// Which operations of a kind are done, a bit each.
+/// Bit set of operations.
 type Bits = Box<[u64]>;
 
 pub(super) struct Search<'a, M: Model> {
     model: &'a M,
     operations: &'a [Timed<M::Operation>],
-    /// Places of the operations of known outcome, in the order in which they began.
+    /// Indexes of the completed operations, in invocation order.
     known: Vec<usize>,
-    /// Places of the others, likewise. They are used up rather than done.
+    /// Indexes of the open (indeterminate) operations, in invocation order. Linearizing them is
+    /// optional.
     open: Vec<usize>,
-    /// Dead ends: for what was done and the state after it, the smallest sets of open operations
-    /// that had been used up.
+    /// Visited configurations: for each linearized set and state, the minimal sets of open
+    /// operations used.
     seen: HashMap<(Bits, M::State), Vec<Bits>>,
     remembered: usize,
     longest: Option<Deepest>,
 }
 
-/// One operation put into the order, and what can be tried next.
+/// A search node: one linearized operation and the remaining choices.
 struct Frame<State> {
     state: State,
-    /// The state before, if the operation put last is an open one.
+    /// The previous state, if the last linearized operation is open.
     before_open: Option<State>,
     done: Bits,
     used: Bits,
-    /// Of the known operations, how many are done from the first on without a gap.
+    /// Length of the contiguous prefix of `done`.
     gapless: usize,
-    /// What to try next, the last first.
+    /// Stack of choices still to try.
     choices: Vec<(Choice, State)>,
-    /// What was put into the order to get here.
+    /// The operation linearized to reach this frame.
     placed: Option<usize>,
     depth: usize,
 }
@@ -106,22 +107,22 @@ impl<'a, M: Model> Search<'a, M> {
             }
             tried += 1;
             if tried.is_multiple_of(BETWEEN_LOOKS) && began.elapsed() > limit {
-                return Answer::Unknown(format!("not decided after {limit:?}, {tried} tries"));
+                return Answer::Unknown(format!("timed out after {limit:?}, {tried} tries"));
             }
             if self.remembered > CONFIGURATIONS_MAX {
-                return Answer::Unknown(format!("not decided after {tried} tries, memory is full"));
+                return Answer::Unknown(format!("memory limit reached after {tried} tries"));
             }
             stack.push(next);
             self.open_up(&mut stack);
         }
         let deepest =
-            self.longest.expect("the first frame had nowhere to go, so one is the deepest");
+            self.longest.expect("set when the root frame is expanded");
         Answer::Violated(deepest.proof)
     }
 
-    /// Finds the choices of the frame on top of the stack.
+    /// Computes the choices of the top frame.
     fn open_up(&mut self, stack: &mut [Frame<M::State>]) {
-        let top = stack.last_mut().expect("it is called after a push");
+        let top = stack.last_mut().expect("stack is not empty");
         while top.gapless < self.known.len() && has(&top.done, top.gapless) {
             top.gapless += 1;
         }
@@ -142,8 +143,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Known operations that may be next: all that were over when they began are done. With them,
-    /// the moment at which the first undone one was over.
+    /// Returns the completed operations whose real-time predecessors are all linearized, and the
+    /// earliest completion time among them.
     fn candidates(&self, frame: &Frame<M::State>) -> (Vec<usize>, Nanos) {
         let mut horizon = Nanos::MAX;
         let mut found = Vec::new();
@@ -159,8 +160,8 @@ impl<'a, M: Model> Search<'a, M> {
         (found, horizon)
     }
 
-    /// What to try next, the last first: a read that fits, and then nothing else; otherwise the
-    /// known operations and, only when those lead nowhere, the open ones.
+    /// Returns the choices as a stack. A matching read is the only choice; otherwise completed
+    /// operations are tried before open ones.
     fn choices(
         &self,
         frame: &Frame<M::State>,
@@ -181,8 +182,8 @@ impl<'a, M: Model> Search<'a, M> {
         choices
     }
 
-    /// Open operations that may be next and change something. Of those that do the same, the one
-    /// that began first stands for all.
+    /// Returns the open operations that may come next and change the state. Of identical
+    /// operations, only the earliest is tried.
     fn open_choices(&self, frame: &Frame<M::State>, horizon: Nanos) -> Vec<(Choice, M::State)> {
         let mut alike: Vec<&M::Operation> = Vec::new();
         let mut found = Vec::new();
@@ -204,8 +205,8 @@ impl<'a, M: Model> Search<'a, M> {
         found
     }
 
-    /// The state after the operation, if it fits; but `None` if the operation put last is an open
-    /// one that makes no difference to it, and so might as well be left out.
+    /// Returns the state after the operation. Returns `None` if it is illegal, or if the preceding
+    /// open operation makes no difference to it and could be omitted.
     fn makes_sense(&self, frame: &Frame<M::State>, place: usize) -> Option<M::State> {
         let operation = &self.operations[place].operation;
         let state = self.model.apply(&frame.state, operation)?;
@@ -239,7 +240,7 @@ impl<'a, M: Model> Search<'a, M> {
         next
     }
 
-    /// Whether a frame that could do all that this one can was tried before; else remembers this.
+    /// Returns whether a visited configuration subsumes `frame`. Otherwise caches `frame`.
     fn is_hopeless(&mut self, frame: &Frame<M::State>) -> bool {
         let key = (frame.done.clone(), frame.state.clone());
         let smallest = self.seen.entry(key).or_default();

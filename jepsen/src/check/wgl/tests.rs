@@ -1,5 +1,4 @@
-//! The search against known histories, random ones that are linearizable by construction, and
-//! trying all orders.
+//! Tests the search against fixed histories, generated linearizable histories, and brute force.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +7,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use super::*;
 use crate::check::register::{Operation, Register};
 
-/// None: the search ends when it has too much to remember, which is the same on every machine.
+/// No time limit. The cache limit bounds the search deterministically.
 const LIMIT: Duration = Duration::MAX;
 
 type Operations = Vec<Timed<Operation>>;
@@ -21,7 +20,7 @@ fn open(operation: Operation, began: Nanos) -> Timed<Operation> {
     Timed { operation, began, ended: None }
 }
 
-/// A mutex: `true` takes it, `false` gives it back.
+/// Mutex model: `true` locks and `false` unlocks.
 struct Mutex;
 
 impl Model for Mutex {
@@ -41,7 +40,7 @@ impl Model for Mutex {
     }
 }
 
-/// A set: adds, and reads of all of it.
+/// Set model with adds and full reads.
 struct Set;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -70,7 +69,7 @@ impl Model for Set {
     }
 }
 
-/// What a random history is made of.
+/// Parameters of a random history.
 #[derive(Clone, Copy)]
 struct Shape {
     operations: usize,
@@ -78,15 +77,15 @@ struct Shape {
     values: i64,
     /// Percentage of operations with an unknown outcome.
     unknown: u32,
-    /// The longest that an operation takes; one begins every 10.
+    /// Maximum duration of an operation. One starts every 10 time units.
     longest: Nanos,
 }
 
-/// A register at work: each operation takes effect at a moment between its beginning and its end.
-/// Those of unknown outcome take effect at any later moment, or never.
+/// Generates a linearizable register history. Each operation takes effect between its invocation
+/// and completion; indeterminate ones take effect later or never.
 fn run(shape: Shape, random: &mut StdRng) -> Operations {
     let mut free_at = vec![0; shape.processes];
-    // When it takes effect; when it began; when it ended; what it is to do.
+    // (effect time, invocation time, completion time, operation)
     let mut planned = Vec::new();
     for at in 0..shape.operations {
         let process = random.random_range(0..shape.processes);
@@ -116,18 +115,18 @@ fn run(shape: Shape, random: &mut StdRng) -> Operations {
                 if ended.is_none() {
                     operations.push(open(Operation::Swap(old, new), began));
                 }
-                continue; // the comparison did not hold: it says nothing
+                continue; // a failed CAS is omitted
             }
             write => write,
         };
-        state = Register.apply(&state, &operation).expect("it fits by construction");
+        state = Register.apply(&state, &operation).expect("legal by construction");
         operations.push(Timed { operation, began, ended });
     }
     operations.sort_by_key(|timed| timed.began);
     operations
 }
 
-/// The same question, by trying everything that the times allow.
+/// Decides linearizability by trying every order that real time allows.
 fn tries_all(state: Option<i64>, left: &Operations) -> bool {
     let horizon = left.iter().filter_map(|timed| timed.ended).min();
     let Some(horizon) = horizon else { return true };
@@ -149,13 +148,13 @@ fn is_linearizable(operations: &Operations) -> bool {
     }
 }
 
-/// The order that a proof gives is one that times and answers allow.
+/// Asserts that a counterexample's prefix is legal and respects real time.
 #[track_caller]
 fn prove(proof: &Proof, operations: &Operations) {
     let mut state = Register.initial();
     for (at, place) in proof.longest.iter().enumerate() {
         let next = &operations[*place];
-        state = Register.apply(&state, &next.operation).expect("the order is one that fits");
+        state = Register.apply(&state, &next.operation).expect("illegal prefix");
         let later = proof.longest[at + 1..].iter().filter_map(|place| operations[*place].ended);
         assert!(later.into_iter().all(|ended| ended >= next.began), "{proof:?}");
     }
@@ -188,7 +187,7 @@ fn tiny_histories_are_judged_as_by_trying_all_orders() {
         found[usize::from(expected)] += 1;
         assert_eq!(is_linearizable(&operations), expected, "seed {seed}: {operations:?}");
     }
-    assert!(found.iter().all(|count| *count > 1000), "both answers are common: {found:?}");
+    assert!(found.iter().all(|count| *count > 1000), "unbalanced outcomes: {found:?}");
 }
 
 fn mutate(operations: &mut Operations, random: &mut StdRng) {
@@ -218,7 +217,7 @@ fn three_hundred_operations_of_ten_processes_are_decided() {
         let shape = Shape { operations: 300, processes: 10, values: 5, unknown, longest };
         let mut operations = run(shape, &mut random);
         assert!(is_linearizable(&operations), "seed {seed}");
-        // A phantom near the end: everything before it has to be gone through.
+        // An impossible read near the end forces the search through everything before it.
         let last = operations.iter().rposition(|timed| timed.ended.is_some()).unwrap();
         operations[last].operation = Operation::Read(Some(77));
         assert!(!is_linearizable(&operations), "seed {seed}");
@@ -252,7 +251,7 @@ fn many_operations_of_unknown_outcome_are_bearable() {
     assert!(is_linearizable(&operations));
     let began = 5000;
     operations.push(known(Operation::Read(Some(3)), began, began + 5));
-    assert!(!is_linearizable(&operations), "each of the two writes of 3 was read already");
+    assert!(!is_linearizable(&operations), "both writes of 3 were already consumed");
 }
 
 #[test]

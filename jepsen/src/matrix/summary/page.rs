@@ -1,4 +1,4 @@
-//! The index of a matrix's reports as an HTML page.
+//! Renders the matrix summary as an HTML index page.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
@@ -10,12 +10,12 @@ use orrery_plot::{
 
 use super::{Cell, Compared, Recovery, Standing, Tally, compared, sorted};
 
-/// Most bars in the comparison with etcd; the table has all.
+/// Maximum number of bars in the etcd comparison. The table is complete.
 const MOST_BARS: usize = 30;
-/// Most characters of a reason; the cell's own report has all.
+/// Maximum length of a reason. The cell's report has the full text.
 const REASON: usize = 1500;
 
-/// The index of all cells: the verdict, what is not valid, the grid, recovery, every cell.
+/// Renders the overall verdict, failures, grid, recovery times and cell table.
 pub fn index_html(cells: &[Cell]) -> String {
     let ours: Vec<_> = cells.iter().filter(|cell| !cell.is_etcd()).collect();
     let tally = Tally::of(ours.iter().copied());
@@ -23,8 +23,8 @@ pub fn index_html(cells: &[Cell]) -> String {
     let said = match tally.gravest() {
         Standing::Valid => "Every cell is valid",
         Standing::Unknown if tally.all() == 0 => "Nothing was run yet",
-        Standing::Unknown => "Not everything was proved",
-        Standing::Violated => "A promise was broken",
+        Standing::Unknown => "Some cells are inconclusive",
+        Standing::Violated => "A guarantee was violated",
     };
     let sum = |of: fn(&Cell) -> u64| grouped(ours.iter().map(|cell| of(cell)).sum());
     let mut body = String::from("<h1>Fault tests</h1>\n");
@@ -50,7 +50,7 @@ fn tag(standing: Standing) -> String {
     format!("<span class=\"tag {word}\">{word}</span>")
 }
 
-/// The name, as a link to the cell's report if there is one.
+/// Renders `name`, linked to the cell's report if there is one.
 fn link(cell: &Cell, name: &str) -> String {
     match cell.report.as_str() {
         "" => escape(name),
@@ -77,7 +77,7 @@ fn not_valid(html: &mut String, cells: &[Cell]) {
     }
 }
 
-/// Workloads down, nemeses across; a mark for each cell.
+/// Renders one mark per cell, by workload (rows) and nemesis (columns).
 fn grid(html: &mut String, ours: &[&Cell]) {
     let workloads: BTreeSet<_> = ours.iter().map(|cell| cell.workload.as_str()).collect();
     let nemeses: BTreeSet<_> = ours.iter().map(|cell| cell.nemesis.as_str()).collect();
@@ -105,7 +105,7 @@ fn grid(html: &mut String, ours: &[&Cell]) {
     html.push_str("</tbody></table></div>\n");
 }
 
-/// A sign in the colour of the verdict, with more in its tooltip.
+/// Renders a verdict symbol with a tooltip.
 fn mark(cell: &Cell) -> String {
     let (word, sign) = match cell.verdict {
         Standing::Valid => ("valid", "✓"),
@@ -123,8 +123,8 @@ fn recovery(html: &mut String, cells: &[Cell]) {
         return;
     }
     html.push_str(
-        "<h2>Recovery</h2>\n<p class=\"soft\">From the end of a fault to the next acknowledged \
-         write; etcd's under the same workload, nemesis and seed.</p>\n",
+        "<h2>Recovery</h2>\n<p class=\"soft\">Time from the end of a fault to the next \
+         acknowledged write. etcd ran with the same workload, nemesis and seed.</p>\n",
     );
     let median = |recovery: Option<Recovery>| recovery.and_then(|it| it.p50);
     let both = compared.iter().filter(|one| median(one.ours).and(median(one.etcd)).is_some());
@@ -139,7 +139,7 @@ fn recovery(html: &mut String, cells: &[Cell]) {
             Entry { name, colour, swatch: Swatch::Area }
         };
         let bars = Bars {
-            title: "Median recovery time per cell and fault, beside etcd's".to_owned(),
+            title: "Median recovery time per cell and fault, compared with etcd".to_owned(),
             axis: Axis::fitted("median recovery", Scale::Linear, Unit::Latency),
             series: vec![entry("orrery", PALETTE[0]), entry("etcd", PALETTE[7])],
             reference: Some(1),

@@ -1,4 +1,4 @@
-//! Cells, and the summaries of many of them.
+//! Tests for matrix cells and their summaries.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ fn checked(name: &str, verdict: Verdict) -> Checked {
     Checked { name: name.to_owned(), verdict, checked: 10, notes: Vec::new() }
 }
 
-/// A run with a hundred operations, and a fault for each recovery time in milliseconds.
+/// Returns a run with 100 operations and one fault per recovery time (in milliseconds).
 fn history(server: &str, recoveries: &[Option<u64>]) -> History {
     let step = |at: u64| Step {
         process: 0,
@@ -63,11 +63,11 @@ fn cell(server: &str, recoveries: &[Option<u64>], verdict: Verdict) -> Cell {
     Cell::from(&history(server, recoveries), &[checked("replay", verdict)], "abcdef0")
 }
 
-/// Well-formed, apart from our style, which needs no escaping.
+/// Asserts that the page is well-formed and has no script.
 #[track_caller]
 fn check(html: &str) {
     wellformed::check(html).expect("well-formed");
-    assert!(!html.contains("<script"), "a script");
+    assert!(!html.contains("<script"), "unexpected script");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn what_is_not_valid_comes_first_with_its_reason() {
     assert!(place("### unknown: register") < place("| register | **1 of 3** |"));
     let html = index_html(&cells);
     check(&html);
-    assert!(html.contains("A promise was broken"));
+    assert!(html.contains("A guarantee was violated"));
 }
 
 #[test]
