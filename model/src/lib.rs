@@ -1,5 +1,5 @@
-//! A key space that keeps a whole map for every revision: slow, obvious, and what the real one is
-//! compared with.
+//! Reference model of the key space. It keeps a full map per revision, which is slow but obviously
+//! correct. Tests compare the real store against it.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use server::state_machine::{Compacted, Rejection, Reply};
 
-/// Clones share what is alike, so a map for every revision costs what changed in it.
+/// A persistent map. Clones share structure, so each revision costs only its changes.
 pub type Map = OrdMap<Bytes, KeyValue>;
 
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub struct KeySpace {
     /// The store at revision 1, 2, ...
     maps: Vec<Map>,
     pub floor: Option<i64>,
-    /// Time to live and what a checkpoint left of it.
+    /// Each lease's TTL and its checkpointed remaining TTL.
     pub leases: BTreeMap<i64, (i64, Option<i64>)>,
 }
 
@@ -54,13 +54,13 @@ impl KeySpace {
         &self.maps[revision as usize - 1]
     }
 
-    /// Keys attached to a lease.
+    /// Returns the keys attached to a lease.
     pub fn lease_keys(&self, id: i64) -> Vec<Bytes> {
         let newest = self.at(self.revision()).values();
         newest.filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
     }
 
-    /// Carries out a command of the key space or of leases.
+    /// Applies a KV or lease command.
     pub fn apply(&mut self, operation: &Operation) -> Result<Reply, Rejection> {
         match operation {
             Operation::Compact(request) => return self.compact(request.revision),
@@ -97,8 +97,8 @@ impl KeySpace {
         Ok(reply)
     }
 
-    /// The answer that a put, a deletion or a transaction would get now, and the store after it if
-    /// that differs.
+    /// Evaluates a put, delete or transaction without applying it. Returns the reply, and the new
+    /// map if anything changed.
     pub fn answer(&self, operation: &Operation) -> Result<(Reply, Option<Map>), Rejection> {
         let mut work = Work::new(self);
         let reply = match operation {
@@ -117,13 +117,13 @@ impl KeySpace {
                 response.header = work.header();
                 Reply::Txn(response)
             }
-            other => panic!("not a command of the key space: {other:?}"),
+            other => panic!("not a KV command: {other:?}"),
         };
         let after = (work.changes > 0).then_some(work.map);
         Ok((reply, after))
     }
 
-    /// Adds a revision in which the keys of a lease are deleted, if it has any.
+    /// Deletes the keys of a lease in a new revision, if it has any.
     pub fn delete_keys_of(&mut self, lease: i64) {
         let keys = self.lease_keys(lease);
         if keys.is_empty() {
@@ -136,7 +136,7 @@ impl KeySpace {
         self.maps.push(map);
     }
 
-    /// Adds the next revision, whatever led to it.
+    /// Appends `map` as the next revision.
     pub fn push(&mut self, map: Map) {
         self.maps.push(map);
     }
@@ -227,7 +227,7 @@ impl Work<'_> {
         DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
     }
 
-    /// Which branch each transaction takes, in the order in which they are met.
+    /// Returns the branch taken by the transaction and each nested one, in pre-order.
     fn path(&self, request: &TxnRequest) -> Vec<bool> {
         let succeeded = request.compare.iter().all(|compare| holds(&self.map, compare));
         let mut path = vec![succeeded];
@@ -246,7 +246,7 @@ impl Work<'_> {
     ) -> Result<(), Rejection> {
         for operation in branch(request, path).1 {
             match operation {
-                // In a transaction a negative revision is an old one; -1 is older than any floor.
+                // In a transaction, a negative revision counts as old: -1 precedes any compaction.
                 Request::RequestRange(range)
                     if range.revision < 0 && range.revision < self.before.floor.unwrap_or(-1) =>
                 {
@@ -263,7 +263,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Whether a key that is put is put again, or also deleted.
+    /// Returns true if a key is put twice, or both put and deleted.
     fn changes_a_key_twice(&self, request: &TxnRequest, path: &[bool]) -> bool {
         let (mut puts, mut changes) = (Vec::new(), Vec::new());
         collect_changes(request, &mut path.iter(), &mut puts, &mut changes);
@@ -316,7 +316,7 @@ impl Work<'_> {
             (request.min_mod_revision == 0 || kv.mod_revision >= request.min_mod_revision)
                 && (request.max_mod_revision == 0 || kv.mod_revision <= request.max_mod_revision)
         });
-        // Equal ones stay in the order of the keys, whichever direction is asked for.
+        // Ties stay in key order for both sort directions.
         let descend = request.sort_order() == SortOrder::Descend;
         if descend {
             kvs.reverse();
@@ -389,7 +389,7 @@ fn holds(map: &Map, compare: &Compare) -> bool {
             Some(TargetUnion::ModRevision(number)) => kv.mod_revision.cmp(number),
             Some(TargetUnion::Lease(number)) => kv.lease.cmp(number),
             Some(TargetUnion::Value(value)) => kv.value.cmp(value),
-            None => panic!("the model knows comparisons with an operand only"),
+            None => panic!("the model requires an operand in every comparison"),
         };
         match compare.result() {
             CompareResult::Equal => order.is_eq(),

@@ -1,5 +1,4 @@
-//! What lies behind the plots of a run: bands while something was broken, lines where something was
-//! done.
+//! Plot background for a test run: bands for faults, vertical rules for events.
 
 use std::fmt::Write as _;
 
@@ -9,13 +8,13 @@ use super::{
     scale::Mapping,
 };
 
-/// How many bands fit into the height of a plot, as in Jepsen, so that they can be told apart where
-/// several things are broken at once.
+/// Number of band lanes in a plot's height, as in Jepsen. Lanes keep concurrent faults
+/// distinguishable.
 pub const LANES: usize = 12;
-/// Least width of a band, in pixels, so that short faults are seen.
+/// Minimum band width in pixels, so that short faults stay visible.
 const LEAST_WIDTH: f64 = 2.5;
 
-/// The same behind every plot of a run.
+/// The background shared by all plots of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Backdrop {
     pub bands: Vec<Band>,
@@ -23,19 +22,19 @@ pub struct Backdrop {
     pub legend: Vec<Entry>,
 }
 
-/// Something lasted, from the value `from` of the horizontal axis to the value `to`.
+/// A highlighted interval of the x axis.
 #[derive(Clone, Debug)]
 pub struct Band {
-    /// Its place from the top; one beyond the last begins at the top again.
+    /// Lane index from the top, modulo [`LANES`].
     pub lane: usize,
     pub from: f64,
     pub to: f64,
     pub colour: Colour,
-    /// Its tooltip.
+    /// Tooltip text.
     pub title: String,
 }
 
-/// Something happened.
+/// A vertical line that marks an event.
 #[derive(Clone, Debug)]
 pub struct Rule {
     pub at: f64,
@@ -44,12 +43,12 @@ pub struct Rule {
 }
 
 impl Backdrop {
-    /// The same without its legend, for a plot that stands under one that has it.
+    /// Returns a copy without the legend, for a plot below one that already shows it.
     pub fn unexplained(&self) -> Backdrop {
         Backdrop { legend: Vec::new(), ..self.clone() }
     }
 
-    /// Bands and lines behind the rectangle from `top` to `bottom`.
+    /// Draws the bands and rules between `top` and `bottom`.
     pub(crate) fn draw(&self, svg: &mut String, x: &Mapping, (top, bottom): (f64, f64)) {
         let finite = |band: &&Band| band.from.is_finite() && band.to.is_finite();
         for band in self.bands.iter().filter(finite) {
@@ -61,7 +60,7 @@ impl Backdrop {
         self.draw_rules(svg, x, (top, bottom));
     }
 
-    /// Draws only where things began and ended: for plots whose colours must not be tinted.
+    /// Draws only band edges and rules, for plots whose colours must not be tinted.
     pub(crate) fn draw_lines(&self, svg: &mut String, x: &Mapping, (top, bottom): (f64, f64)) {
         for band in self.bands.iter().filter(|band| band.from.is_finite() && band.to.is_finite()) {
             let (left, width) = place(band, x);
@@ -84,7 +83,7 @@ impl Backdrop {
     }
 }
 
-/// The whole height, faintly, with a line where it began and where it ended.
+/// Draws a faint full-height band with a line at each edge.
 fn draw_tint(svg: &mut String, band: &Band, x: &Mapping, (top, bottom): (f64, f64)) {
     let (left, width) = place(band, x);
     let _ = write!(

@@ -1,4 +1,4 @@
-//! Bars next to each other, with their ratio to a reference.
+//! Grouped bar charts, with ratios to a reference series.
 
 use std::fmt::Write as _;
 
@@ -12,21 +12,21 @@ use super::{
 /// Height of a bar, and of the gap between groups, in pixels.
 const BAR: f64 = 16.0;
 const GAP: f64 = 12.0;
-/// Left of the bars, for the names of the groups.
+/// Left margin for group names.
 const NAMES: f64 = 310.0;
-/// Right of the longest bar, for its value and ratio.
+/// Right margin for the value and ratio labels.
 const VALUES: f64 = 130.0;
-/// Characters that fit into [`NAMES`].
+/// Characters that fit into [`NAME_WIDTH`].
 const NAME_CHARACTERS: usize = 46;
 
-/// Groups of bars, like rows of a table with a column for each series.
+/// A horizontal bar chart. Each group has one bar per series.
 #[derive(Clone, Debug)]
 pub struct Bars {
-    /// What it shows, for readers who can't see it.
+    /// Accessible description of the plot.
     pub title: String,
     pub axis: Axis,
     pub series: Vec<Entry>,
-    /// The series that the others are compared with: each says how many times as much it is.
+    /// Index of the baseline series. Other bars are labelled with their ratio to it.
     pub reference: Option<usize>,
     pub groups: Vec<Group>,
 }
@@ -34,17 +34,17 @@ pub struct Bars {
 #[derive(Clone, Debug)]
 pub struct Group {
     pub name: String,
-    /// One for each series, `None` where there is none.
+    /// One value per series; `None` draws no bar.
     pub values: Vec<Option<f64>>,
 }
 
 impl Bars {
-    /// The plot as a figure with its legend.
+    /// Renders an HTML figure with a legend.
     pub fn figure(&self) -> String {
         frame::end(self.unfinished(), &Vec::from_iter(&self.series), &[])
     }
 
-    /// The plot as an SVG file, without a legend.
+    /// Renders a standalone SVG file without a legend.
     pub fn picture(&self) -> String {
         frame::end_alone(&self.unfinished())
     }
@@ -99,7 +99,7 @@ impl Bars {
         }
     }
 
-    /// "0.8×": how many times the reference a bar is.
+    /// Formats a bar's ratio to the reference, such as "0.80×".
     fn ratio(&self, group: &Group, place: usize) -> Option<String> {
         let reference = self.reference.filter(|reference| *reference != place)?;
         let of = group.values.get(reference).copied().flatten().filter(|it| *it > 0.0)?;

@@ -1,4 +1,4 @@
-//! Dots and lines on two axes.
+//! Scatter and line charts.
 
 use std::fmt::Write as _;
 
@@ -9,17 +9,17 @@ use super::{
     scale::Mapping,
 };
 
-/// Dots and lines, in front of what happened meanwhile.
+/// A scatter or line chart, drawn over a [`Backdrop`].
 #[derive(Clone, Debug)]
 pub struct Chart {
-    /// What it shows, for readers who can't see it.
+    /// Accessible description of the plot.
     pub title: String,
-    /// Of the plot itself, without labels and legend, in pixels.
+    /// Height of the plot area in pixels, excluding labels and legend.
     pub height: f64,
     pub x: Axis,
     pub y: Axis,
     pub backdrop: Backdrop,
-    /// Later ones are drawn over earlier ones.
+    /// Drawn in order, so later series are on top.
     pub series: Vec<Series>,
 }
 
@@ -28,11 +28,11 @@ pub struct Series {
     pub name: String,
     pub colour: Colour,
     pub marks: Marks,
-    /// For a line, in the order of x; a y that is not a number interrupts it.
+    /// For lines, sorted by x. A non-finite y breaks the line.
     pub points: Vec<Point>,
 }
 
-/// How points look. Each differs in shape, too, for readers who can't see colours.
+/// The marker style of a series. Shapes differ so that plots do not rely on colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marks {
     Dots,
@@ -46,7 +46,7 @@ pub enum Marks {
 pub struct Point {
     pub x: f64,
     pub y: f64,
-    /// Its tooltip. Takes a lot of room: only for remarkable points.
+    /// Tooltip text. Adds much markup, so set it only on notable points.
     pub title: Option<String>,
 }
 
@@ -57,7 +57,7 @@ impl Point {
 }
 
 impl Chart {
-    /// The plot as a figure with its legend.
+    /// Renders an HTML figure with a legend.
     pub fn figure(&self) -> String {
         let (top, bottom) = (TOP, TOP + self.height.clamp(40.0, 4000.0));
         let all = || self.series.iter().flat_map(|series| &series.points);
@@ -81,14 +81,14 @@ impl Chart {
         let entries: Vec<_> = entries.iter().chain(&self.backdrop.legend).collect();
         let remark = (drawn < given).then(|| {
             let (drawn, given) = (grouped(drawn), grouped(given));
-            format!("{drawn} of {given} points are drawn: of those at the same place, one.")
+            format!("{drawn} of {given} points are drawn; overlapping points are merged.")
         });
         frame::end(svg, &entries, remark.as_slice())
     }
 }
 
 impl Series {
-    /// Draws it; returns how many points show, and how many there were.
+    /// Draws the series. Returns the number of points drawn and the total.
     fn draw(&self, svg: &mut String, x: &Mapping, y: &Mapping) -> (u64, u64) {
         let finite = |point: &&Point| point.x.is_finite() && point.y.is_finite();
         let place = |point: &Point| (x.at(point.x), y.at(point.y));
@@ -103,7 +103,7 @@ impl Series {
                 let runs = self.points.split(|point| !finite(&point));
                 let runs = runs.map(|run| run.iter().map(place).collect::<Vec<_>>());
                 draw_path(svg, self, runs.map(|run| polyline(&downsample::line(&run))));
-                // A line looks the same with fewer points, so readers need not be told.
+                // Downsampling does not change a line's appearance, so it is not reported.
                 (0, 0)
             }
         };
@@ -144,7 +144,7 @@ impl Marks {
         }
     }
 
-    /// One mark as a part of a path.
+    /// Returns the SVG path data for one marker.
     fn at(self, (x, y): (f64, f64)) -> String {
         match self {
             Marks::Dots => format!("M{} {}h.01", pixels(x), pixels(y)),

@@ -1,12 +1,12 @@
-//! Fewer points that look the same.
+//! Downsampling that preserves a plot's appearance.
 
 use std::collections::HashSet;
 
-/// Most dots that a browser still scrolls smoothly.
+/// The most dots that a browser still scrolls smoothly.
 const MOST_DOTS: usize = 30_000;
 
-/// Of dots at pixels, one for each cell of a grid, which is as fine as [`MOST_DOTS`] allows: half a
-/// pixel, and up. The outermost dots of every column stay, to within a cell.
+/// Keeps one dot per cell of a pixel grid. Cells start at 0.5 pixels and grow until at most
+/// [`MAX_DOTS`] remain. The extremes of each column are preserved to within one cell.
 pub(crate) fn dots(dots: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let mut cell = 0.5;
     loop {
@@ -21,8 +21,8 @@ pub(crate) fn dots(dots: &[(f64, f64)]) -> Vec<(f64, f64)> {
     }
 }
 
-/// What shows of a line through points at pixels, sorted by x: the first, lowest, highest and last
-/// of each column of pixels.
+/// Keeps the first, lowest, highest and last point of each pixel column. `points` are in pixels and
+/// sorted by x.
 pub(crate) fn line(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let mut kept = Vec::new();
     for column in points.chunk_by(|one, other| one.0.round() == other.0.round()) {

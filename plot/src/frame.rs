@@ -1,4 +1,4 @@
-//! What plots have in common: the picture with its text alternative, axes with a grid, the legend.
+//! Elements common to all plots: the SVG wrapper with its alt text, axes, grid and legend.
 
 use std::fmt::Write as _;
 
@@ -8,18 +8,18 @@ use super::{
     scale::Mapping,
 };
 
-/// Width of every plot in its own units; on the page it is as wide as there is room.
+/// Plot width in SVG units. The page scales it to the available width.
 pub(crate) const WIDTH: f64 = 1100.0;
-/// Left of the plot, for the labels of the vertical axis.
+/// Left margin for the y-axis labels.
 pub(crate) const LEFT: f64 = 72.0;
 pub(crate) const RIGHT: f64 = WIDTH - 20.0;
 pub(crate) const TOP: f64 = 8.0;
-/// Under the plot, for the labels of the horizontal axis.
+/// Bottom margin for the x-axis labels.
 pub(crate) const UNDER: f64 = 40.0;
 
 const FIGURE: &str = "<figure class=\"plot\">";
 
-/// The pixels between which the plot lies, from top to bottom.
+/// Top and bottom of the plot area, in pixels.
 pub(crate) type Height = (f64, f64);
 
 /// Opens a figure of `height`; [`end`] closes it.
@@ -31,7 +31,7 @@ pub(crate) fn begin(title: &str, height: f64) -> String {
     )
 }
 
-/// Closes the picture and the figure, with a legend and remarks under it.
+/// Closes the SVG and the figure, and adds the legend and notes below.
 pub(crate) fn end(mut svg: String, entries: &[&Entry], remarks: &[String]) -> String {
     svg.push_str("</svg><figcaption>");
     if !entries.is_empty() {
@@ -44,7 +44,7 @@ pub(crate) fn end(mut svg: String, entries: &[&Entry], remarks: &[String]) -> St
     svg
 }
 
-/// Closes the picture as a file of its own, which carries its style.
+/// Closes the SVG as a standalone file with embedded CSS.
 pub(crate) fn end_alone(svg: &str) -> String {
     let (svg, style) = (svg.trim_start_matches(FIGURE), STYLE.replace("figure.plot", "svg"));
     format!("{svg}<style>{style}svg {{ background: var(--ground); }}</style></svg>\n")
@@ -78,7 +78,7 @@ fn swatch(entry: &Entry) -> String {
     )
 }
 
-/// The horizontal axis with its labels, and its grid from `top` to `bottom`.
+/// Draws the x axis with its labels, and its grid from `top` to `bottom`.
 pub(crate) fn horizontal(svg: &mut String, axis: &Axis, x: &Mapping, (top, bottom): Height) {
     for tick in x.ticks(12) {
         let at = pixels(x.at(tick));
@@ -105,7 +105,7 @@ pub(crate) fn horizontal(svg: &mut String, axis: &Axis, x: &Mapping, (top, botto
     );
 }
 
-/// The vertical axis with its grid and labels.
+/// Draws the y axis with its labels and grid.
 pub(crate) fn vertical(svg: &mut String, axis: &Axis, y: &Mapping, (top, bottom): Height) {
     let wanted = ((bottom - top) / 40.0).clamp(2.0, 10.0) as usize;
     for tick in y.ticks(wanted) {

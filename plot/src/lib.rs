@@ -1,9 +1,9 @@
-//! Pages of HTML with plots as inline SVG, for the reports of runs and benches: dots and lines over
-//! time, bands where something was broken, strips of states, bars with ratios.
+//! HTML reports with inline SVG plots, for test runs and benchmarks: time series, fault bands,
+//! state timelines and bar charts with ratios.
 //!
-//! Each plot writes itself as a `<figure>` with its legend, and needs [`STYLE`] once on the page,
-//! which has the colours for light and dark; nothing else is loaded from anywhere. What it writes
-//! is well-formed XML. No value makes it fail: what is not a number is left out.
+//! Each plot renders as a `<figure>` with a legend. The page must include [`STYLE`] once, which
+//! defines the light and dark colours; there are no external resources. Output is well-formed XML.
+//! Rendering never fails: non-finite values are skipped.
 
 mod backdrop;
 mod bars;
@@ -23,10 +23,10 @@ pub use page::{Column, page, table};
 pub use scale::{Axis, Scale, Unit};
 pub use strips::{Row, Segment, Strips};
 
-/// A colour in CSS: "#81BFFC", or a variable of [`STYLE`].
+/// A CSS colour: "#81BFFC", or a variable from [`STYLE`].
 pub type Colour = &'static str;
 
-/// Colours that colour-blind readers can tell apart, too, for series without one of their own.
+/// Default series colours, safe for colour-blind readers.
 pub const PALETTE: [Colour; 8] = [
     "var(--series-1)",
     "var(--series-2)",
@@ -38,10 +38,10 @@ pub const PALETTE: [Colour; 8] = [
     "var(--series-8)",
 ];
 
-/// The style of all plots. The page's own style may use its variables.
+/// CSS for all plots. Page styles may use its variables.
 pub const STYLE: &str = include_str!("style.css");
 
-/// A name in a legend.
+/// A legend entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub name: String,
@@ -49,7 +49,7 @@ pub struct Entry {
     pub swatch: Swatch,
 }
 
-/// How a legend shows a colour.
+/// The symbol shown in a legend entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Swatch {
     Dot,
@@ -57,14 +57,14 @@ pub enum Swatch {
     Cross,
     Line,
     Dashes,
-    /// An area in its full colour.
+    /// An opaque area.
     Area,
     /// A translucent band.
     Band,
 }
 
 impl Axis {
-    /// Seconds since something began, from 0 to `end`.
+    /// Returns an axis of elapsed seconds, from 0 to `end`.
     pub fn time(end: f64) -> Axis {
         Axis {
             label: "time (s)".to_owned(),
@@ -74,7 +74,7 @@ impl Axis {
         }
     }
 
-    /// As much as the values need.
+    /// Returns an axis whose range is fitted to the data.
     pub fn fitted(label: &str, scale: Scale, unit: Unit) -> Axis {
         Axis { label: label.to_owned(), scale, unit, range: None }
     }

@@ -1,7 +1,7 @@
-//! Text and numbers as they stand in HTML and SVG.
+//! Escaping and number formatting for HTML and SVG.
 
-/// `text`, made safe for an element or an attribute. What cannot be seen, or would turn the
-/// direction of what follows, becomes U+FFFD.
+/// Escapes `text` for an element or attribute. Control characters and bidirectional overrides
+/// become U+FFFD.
 pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
@@ -23,7 +23,7 @@ pub fn escape(text: &str) -> String {
     escaped
 }
 
-/// The beginning of `text`, with an ellipsis if something was left out.
+/// Truncates `text` to `max_chars`, ending with an ellipsis if it was too long.
 pub fn shorten(text: &str, characters: usize) -> String {
     if text.chars().count() <= characters {
         return text.to_owned();
@@ -32,7 +32,7 @@ pub fn shorten(text: &str, characters: usize) -> String {
     kept.chain(['…']).collect()
 }
 
-/// A whole number with its thousands separated: 12,345.
+/// Formats an integer with thousands separators: 12,345.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -45,13 +45,13 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// A coordinate: a tenth of a pixel is fine enough.
+/// Formats a coordinate to 0.1 pixel.
 pub(crate) fn pixels(at: f64) -> String {
     let text = format!("{at:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
 }
 
-/// Three significant digits, without trailing zeros.
+/// Formats a number with 3 significant digits and no trailing zeros.
 pub(crate) fn significant(number: f64) -> String {
     if number == 0.0 {
         return "0".to_owned();

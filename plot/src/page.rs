@@ -1,13 +1,14 @@
-//! The frame of every page.
+//! HTML page and table templates.
 
 use std::fmt::Write as _;
 
 use super::{STYLE as PLOTS, markup::escape};
 
-/// Style of the pages, besides that of the plots.
+/// Page CSS, in addition to the plot CSS.
 const STYLE: &str = include_str!("page.css");
 
-/// A whole page, with the style of plots. `script` is our own and may have neither `<` nor `&`.
+/// Renders a complete page, including the plot CSS. `script` is trusted and must not contain `<` or
+/// `&`.
 pub fn page(title: &str, body: &str, script: &str) -> String {
     let title = escape(title);
     let script = match script {
@@ -22,14 +23,14 @@ pub fn page(title: &str, body: &str, script: &str) -> String {
     )
 }
 
-/// A table's column.
+/// A table column's heading and alignment.
 #[derive(Clone, Copy, Debug)]
 pub enum Column<'a> {
     Text(&'a str),
     Number(&'a str),
 }
 
-/// A table. The cells are markup: the caller has escaped what needs it.
+/// Appends a table to `html`. Cells are raw markup, which the caller must escape.
 pub fn table(html: &mut String, columns: &[Column<'_>], rows: &[Vec<String>]) {
     html.push_str("<div class=\"wide\"><table><thead><tr>");
     for column in columns {

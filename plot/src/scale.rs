@@ -1,10 +1,11 @@
-//! Where a value stands on an axis, and which values get a tick.
+//! Axis scales: value-to-pixel mapping and tick placement.
 
 use super::markup::{grouped, significant};
 
-/// Beyond this, differences of values could overflow; nothing that is measured comes near.
+/// Values are clamped to this so that differences cannot overflow. Real measurements are far
+/// smaller.
 const GREATEST: f64 = 1e15;
-/// The least that a logarithmic axis shows: a nanosecond, in seconds.
+/// Minimum of a logarithmic axis: 1 ns, in seconds.
 const LEAST: f64 = 1e-9;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,14 +14,14 @@ pub enum Scale {
     Logarithmic,
 }
 
-/// What the numbers of an axis are.
+/// The unit of an axis, which determines label formatting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// Seconds, shown as plain numbers: the unit stands in the axis' label.
+    /// Seconds as plain numbers; the axis label names the unit.
     Time,
-    /// Seconds, shown in the unit that suits each: µs, ms, s.
+    /// Seconds, scaled per value to ns, µs, ms or s.
     Latency,
-    /// Things, or things per second.
+    /// A count or a rate.
     Count,
     Bytes,
 }
@@ -50,11 +51,11 @@ pub struct Axis {
     pub label: String,
     pub scale: Scale,
     pub unit: Unit,
-    /// From where to where; `None` for as much as the values need.
+    /// Fixed bounds, or `None` to fit the data.
     pub range: Option<(f64, f64)>,
 }
 
-/// An axis laid over pixels.
+/// Maps axis values to pixels.
 #[derive(Clone, Debug)]
 pub(crate) struct Mapping {
     scale: Scale,
@@ -65,7 +66,8 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// Lays what `axis` shows, at least all `values`, from pixel `start` to pixel `end`.
+    /// Maps the range of `axis`, or else a range covering `values`, onto the pixels from `start` to
+    /// `end`.
     pub(crate) fn new(
         axis: &Axis,
         values: impl Iterator<Item = f64>,
@@ -93,7 +95,7 @@ impl Mapping {
         Mapping { scale: axis.scale, low, high, start, end }
     }
 
-    /// The pixel of a value; what is off the axis stands at its nearer end.
+    /// Returns the pixel position of `value`, clamped to the axis.
     pub(crate) fn at(&self, value: f64) -> f64 {
         let value = if value.is_nan() { self.low } else { value.clamp(self.low, self.high) };
         let share = match self.scale {
@@ -103,7 +105,7 @@ impl Mapping {
         self.start + share * (self.end - self.start)
     }
 
-    /// About `wanted` round values within the axis.
+    /// Returns about `target` round tick values within the axis.
     pub(crate) fn ticks(&self, wanted: usize) -> Vec<f64> {
         match self.scale {
             Scale::Linear => {
@@ -138,7 +140,7 @@ fn extent(values: impl Iterator<Item = f64>) -> Option<(f64, f64)> {
     })
 }
 
-/// An axis has a length, even if all values are the same.
+/// Widens a degenerate range, so that an axis never has zero length.
 fn widened(low: f64, high: f64) -> (f64, f64) {
     let least = (low.abs().max(high.abs()) * 1e-9).max(1e-9);
     match high - low {
@@ -148,7 +150,7 @@ fn widened(low: f64, high: f64) -> (f64, f64) {
     }
 }
 
-/// The next 1, 2 or 5 of a power of ten below and above.
+/// Rounds both bounds outwards to 1, 2 or 5 times a power of ten.
 fn rounded_outwards(low: f64, high: f64) -> (f64, f64) {
     let round = |value: f64, up: bool| {
         let power = 10f64.powf(value.log10().floor());
@@ -164,7 +166,7 @@ fn rounded_outwards(low: f64, high: f64) -> (f64, f64) {
     if high > low * 1.5 { (low, high) } else { (low / 2.0, low * 2.0) }
 }
 
-/// The round distance that gives about `wanted` ticks.
+/// Returns a round tick spacing that yields about `target` ticks.
 fn step(low: f64, high: f64, wanted: usize) -> f64 {
     let raw = (high - low) / wanted.max(1) as f64;
     let power = 10f64.powf(raw.log10().floor());

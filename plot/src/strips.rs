@@ -1,4 +1,4 @@
-//! Rows of states over time: which member led, which was down.
+//! State timelines, one row each: for example, when a member was leader or down.
 
 use std::fmt::Write as _;
 
@@ -12,23 +12,23 @@ use super::{
 /// Height of a row, and of the gap after it, in pixels.
 const ROW: f64 = 22.0;
 const GAP: f64 = 6.0;
-/// Width of a character of a label, in pixels, rounded up.
+/// Width of one label character in pixels, rounded up.
 const CHARACTER: f64 = 7.0;
 
 #[derive(Clone, Debug)]
 pub struct Strips {
-    /// What it shows, for readers who can't see it.
+    /// Accessible description of the plot.
     pub title: String,
     pub x: Axis,
     pub backdrop: Backdrop,
-    /// What a segment can be.
+    /// The possible states of a segment.
     pub states: Vec<Entry>,
     pub rows: Vec<Row>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Short: there is room for about eight characters.
+    /// At most about 8 characters fit.
     pub label: String,
     pub segments: Vec<Segment>,
 }
@@ -37,13 +37,13 @@ pub struct Row {
 pub struct Segment {
     pub from: f64,
     pub to: f64,
-    /// Its place in [`Strips::states`].
+    /// Index into [`Strips::states`].
     pub state: usize,
-    /// Written into it where there is room.
+    /// Drawn inside the segment if it fits.
     pub label: String,
-    /// The colour of that writing.
+    /// Text colour of the label.
     pub ink: super::Colour,
-    /// Its tooltip.
+    /// Tooltip text.
     pub title: String,
 }
 
@@ -97,7 +97,7 @@ impl Strips {
         );
     }
 
-    /// Drawn after the lines, so that none goes through a word.
+    /// Draws a segment's label. Called after the rules, so that none crosses the text.
     fn write(&self, svg: &mut String, segment: &Segment, x: &Mapping, top: f64) {
         let Some(state) = self.states.get(segment.state) else { return };
         let (left, width) = (x.at(segment.from), x.at(segment.to) - x.at(segment.from));

@@ -1,4 +1,4 @@
-//! Plots of all kinds of values and names.
+//! Rendering tests with extreme values and hostile labels.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn backdrop() -> Backdrop {
     }
 }
 
-/// Well-formed, without anything from outside, and every number a number.
+/// Asserts that `figure` is well-formed and has no external references or non-finite numbers.
 #[track_caller]
 fn check(figure: &str) {
     wellformed::check(figure).expect("well-formed");

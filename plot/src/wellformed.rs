@@ -1,14 +1,14 @@
-//! Whether markup is well-formed XML, as far as reports have any; for their tests.
+//! Well-formedness check for the XML subset that reports use. For tests.
 
 use std::fmt::Write as _;
 
-/// Fails with what is wrong and where.
+/// Checks `markup`, and returns the first error with its context.
 pub fn check(markup: &str) -> Result<(), String> {
     let markup = markup.strip_prefix("<!DOCTYPE html>").unwrap_or(markup);
     let (mut open, mut rest) = (Vec::new(), markup);
     while let Some(at) = rest.find('<') {
         text(&rest[..at])?;
-        let end = rest[at..].find('>').ok_or("a tag that does not end")? + at;
+        let end = rest[at..].find('>').ok_or("unterminated tag")? + at;
         let tag = &rest[at + 1..end];
         rest = &rest[end + 1..];
         if let Some(name) = tag.strip_prefix('/') {
@@ -21,7 +21,7 @@ pub fn check(markup: &str) -> Result<(), String> {
             let name = content.split_ascii_whitespace().next().unwrap_or_default();
             let letters = |character: char| character.is_ascii_alphanumeric();
             if name.is_empty() || !name.chars().all(letters) {
-                return Err(format!("a tag named {name:?}"));
+                return Err(format!("invalid tag name {name:?}"));
             }
             attributes(content[name.len()..].trim())?;
             if !closed {
@@ -34,7 +34,7 @@ pub fn check(markup: &str) -> Result<(), String> {
     for name in open {
         let _ = write!(left, "<{name}> ");
     }
-    if left.is_empty() { Ok(()) } else { Err(format!("never closed: {left}")) }
+    if left.is_empty() { Ok(()) } else { Err(format!("unclosed tags: {left}")) }
 }
 
 fn attributes(mut rest: &str) -> Result<(), String> {
@@ -43,10 +43,10 @@ fn attributes(mut rest: &str) -> Result<(), String> {
         let (name, value) = rest.split_once("=\"").ok_or(format!("no value: {rest}"))?;
         let plain = |character: char| character.is_ascii_alphanumeric() || "-:".contains(character);
         if names.contains(&name) || name.is_empty() || !name.chars().all(plain) {
-            return Err(format!("an attribute named {name:?}"));
+            return Err(format!("invalid or duplicate attribute {name:?}"));
         }
         names.push(name);
-        let (value, after) = value.split_once('"').ok_or(format!("no end: {rest}"))?;
+        let (value, after) = value.split_once('"').ok_or(format!("unclosed: {rest}"))?;
         text(value)?;
         rest = after.trim_start();
     }
@@ -57,7 +57,7 @@ fn text(text: &str) -> Result<(), String> {
     for (at, _) in text.match_indices('&') {
         let known = ["&lt;", "&gt;", "&amp;", "&quot;", "&#39;"];
         if !known.iter().any(|entity| text[at..].starts_with(entity)) {
-            return Err(format!("no entity: {}", &text[at..]));
+            return Err(format!("unknown entity: {}", &text[at..]));
         }
     }
     match text.chars().find(|it| it.is_control() && *it != '\n' && *it != '\t') {

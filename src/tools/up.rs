@@ -1,5 +1,6 @@
-//! `orrery up`: a whole cluster with regions, certificates and a network between, as processes of
-//! this machine. The flags of `aks-engine deploy` are taken, so that its articles' lines work.
+//! `orrery up`: runs a multi-region cluster as local processes, with certificates and an emulated
+//! WAN. Accepts the flags of `aks-engine deploy`, so that the commands in the aks-engine articles
+//! work unchanged.
 
 pub(crate) mod account;
 pub(crate) mod bootstrap;
@@ -38,14 +39,15 @@ use base::tool::{
     table::{Column, table},
 };
 
-/// Start a cluster of several regions on this machine.
+/// Start a multi-region cluster on this machine.
 ///
-/// Without flags: eastus, westeurope and japaneast, a member in each, with mutual TLS and with the
-/// delays between these regions. A second run starts what is not running; `orrery down` ends it.
+/// The default is one member each in eastus, westeurope and japaneast, with mutual TLS and emulated
+/// inter-region latency. Run it again to restart stopped processes; `orrery down` stops the
+/// cluster.
 #[derive(Debug, Parser)]
 #[command(name = "orrery up")]
 pub(super) struct Arguments {
-    /// Regions by their priority, the write region first.
+    /// Regions in failover priority order, write region first.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     regions: Vec<String>,
 
@@ -53,57 +55,58 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "NAME")]
     location: Option<String>,
 
-    /// Regions whose members never vote, and serve local reads.
+    /// Regions whose members serve local reads and never vote.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     read_regions: Option<Vec<String>>,
 
-    /// A region with one member that votes and holds no data: together with two regions, it
-    /// survives the loss of any of the three.
+    /// Region for a witness, a member that votes but stores no data. With two data regions, the
+    /// cluster then survives the loss of any one of the three.
     #[arg(long, value_name = "REGION")]
     witness: Option<String>,
 
-    /// Members in each region [default: 1; 3 where there is one region].
+    /// Members per region [default: 1, or 3 for a single region].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
     members_per_region: Option<u8>,
 
-    /// A description of a cluster, as aks-engine takes it (JSON).
+    /// Cluster definition in aks-engine's API model format (JSON).
     #[arg(long, short = 'm', value_name = "FILE")]
     api_model: Option<PathBuf>,
 
-    /// Request units a second for all clients together; see `orrery throughput`.
+    /// Cluster-wide rate limit in request units per second; see `orrery throughput`.
     #[arg(long, value_name = "RATE")]
     throughput: Option<u32>,
 
-    /// The cluster's name.
+    /// Cluster name.
     #[arg(long, value_name = "NAME")]
     dns_prefix: Option<String>,
 
-    /// Round trips between regions: {"names": [...], "milliseconds": [[...]]} [default: Azure's].
+    /// Inter-region round-trip times: {"names": [...], "milliseconds": [[...]]} [default: Azure's].
     #[arg(long, value_name = "FILE")]
     matrix: Option<PathBuf>,
 
-    /// What members run instead of this program: an etcd, by its path or name.
+    /// Path or name of an etcd binary to run instead of Orrery.
     #[arg(long, value_name = "PROGRAM")]
     server: Option<PathBuf>,
 
-    /// First of the ports on 127.0.0.1; 0 for any [default: the first that are free from 23790 on].
+    /// First port to use on 127.0.0.1; 0 picks any free ports [default: first free range from
+    /// 23790].
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
 
-    /// Start containers of a compose project instead of processes.
+    /// Run Docker Compose containers instead of processes.
     #[arg(long)]
     compose: bool,
 
-    /// Start a Kubernetes control plane on the cluster too, with nodes simulated by kwok.
+    /// Also start a Kubernetes control plane on the cluster, with nodes simulated by kwok.
     #[arg(long, conflicts_with = "compose")]
     kubernetes: bool,
 
-    /// Where kube-apiserver, kube-controller-manager, kube-scheduler, kwok and kubectl are
-    /// [default: on the PATH].
+    /// Directory containing kube-apiserver, kube-controller-manager, kube-scheduler, kwok and
+    /// kubectl [default: search PATH].
     #[arg(long, value_name = "DIR", requires = "kubernetes")]
     kubernetes_programs: Option<PathBuf>,
 
-    /// Where everything is put.
+    /// Directory for the cluster's data, certificates and logs.
     #[arg(
         long,
         short = 'o',
@@ -114,29 +117,30 @@ pub(super) struct Arguments {
     #[arg(visible_alias = "dir")]
     output: PathBuf,
 
-    /// From aks-engine; a cluster is completed in any case, and data is never overwritten.
+    /// Accepted for aks-engine compatibility. Missing parts are always created, and data is never
+    /// overwritten.
     #[arg(long)]
     force_overwrite: bool,
 
-    /// From aks-engine, without meaning here.
+    /// Ignored; accepted for aks-engine compatibility.
     #[arg(long, value_name = "ID")]
     subscription_id: Option<String>,
 
-    /// From aks-engine, without meaning here.
+    /// Ignored; accepted for aks-engine compatibility.
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
 
-    /// From aks-engine, without meaning here.
+    /// Ignored; accepted for aks-engine compatibility.
     #[arg(long, value_name = "SECRET")]
     client_secret: Option<String>,
 
-    /// From aks-engine, without meaning here.
+    /// Ignored; accepted for aks-engine compatibility.
     #[arg(long, value_name = "NAME")]
     resource_group: Option<String>,
 }
 
 impl Arguments {
-    /// Flags that were given and mean nothing.
+    /// Returns the flags that were set but have no effect.
     fn meaningless(&self) -> impl Iterator<Item = &'static str> {
         let flags = [
             ("--subscription-id", &self.subscription_id),
@@ -147,7 +151,8 @@ impl Arguments {
         flags.into_iter().filter(|(_, given)| given.is_some()).map(|(flag, _)| flag)
     }
 
-    /// Those of the file, then that of the flag. They are set once the cluster runs.
+    /// Returns the rate limits from the API model, then the one from `--throughput`. They are
+    /// applied once the cluster is running.
     fn budgets(&self) -> anyhow::Result<Vec<Change>> {
         let model = self.api_model.as_deref().map(plan::read).transpose()?;
         let of_file = model.as_ref().and_then(Model::throughput).cloned();
@@ -161,7 +166,7 @@ impl Arguments {
         given.into_iter().filter_map(read).collect()
     }
 
-    /// Whether no flag describes the cluster, so that any will do.
+    /// Returns true if no flag specifies the cluster, so any existing cluster matches.
     fn describe_nothing(&self) -> bool {
         let texts = [&self.location, &self.dns_prefix, &self.witness];
         let files = [&self.api_model, &self.matrix, &self.server];
@@ -173,7 +178,7 @@ impl Arguments {
     }
 }
 
-/// `arguments` begin with the word `up`.
+/// Runs the command. The first argument is `up`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments = match parse(arguments).map_err(|it| anyhow!("up: {}", it.message))? {
         Parsed::Print(text) => return Ok(base::tool::print(&text)),
@@ -204,12 +209,12 @@ fn up(arguments: &Arguments, output: &Output, log: &Log) -> anyhow::Result<State
     let first = found.ports.members.first().map(|ports| ports.client);
     ensure!(
         arguments.port.is_none_or(|port| port == 0 || Some(port) == first),
-        "the cluster in {} has its ports already, and keeps them: leave --port out",
+        "cannot change the ports of the existing cluster in {}: omit --port",
         output.dir().display()
     );
     ensure!(
         found.is_contained || !arguments.compose,
-        "the cluster in {} runs as processes; orrery down first, or choose another --output",
+        "the cluster in {} runs as processes; run orrery down first, or use another --output",
         output.dir().display()
     );
     if found.is_contained {
@@ -237,7 +242,7 @@ fn up(arguments: &Arguments, output: &Output, log: &Log) -> anyhow::Result<State
     for name in given_up {
         if let Some(aside) = members::set_aside(output, &state, &name)? {
             let aside = aside.display();
-            log.warn(&format!("{name} was given up and joins anew; what it had is in {aside}"));
+            log.warn(&format!("{name} was evicted and will rejoin; its old data is in {aside}"));
         }
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -247,7 +252,7 @@ fn up(arguments: &Arguments, output: &Output, log: &Log) -> anyhow::Result<State
     bring_up(output, state, next, log)
 }
 
-/// Makes a new cluster.
+/// Creates and starts a new cluster.
 fn make(
     arguments: &Arguments,
     output: &Output,
@@ -257,7 +262,7 @@ fn make(
 ) -> anyhow::Result<State> {
     let deployment = format!("{}-{}", plan.cluster, rand::random_range(100_000_000..u32::MAX));
     if arguments.compose {
-        ensure!(plan.server.is_none(), "--server and --compose: containers run this program");
+        ensure!(plan.server.is_none(), "--server conflicts with --compose: containers always run Orrery");
         compose::check()?;
     }
     let ports = Ports::choose(&plan, arguments.port)?;
@@ -266,12 +271,12 @@ fn make(
     fs::create_dir_all(output.dir()).with_context(|| output.dir().display().to_string())?;
     let _lock = output.lock()?;
     ensure!(!output.path(cluster_dir::STATE).exists(), "{}", just_been_at_work(output));
-    // The state comes first: if interrupted here, this leaves what `up` and `down` know.
+    // Write the state file first, so that `up` and `down` recognize an interrupted run.
     let written = files::write(output, &state, Some(model))
         .and_then(|()| certificates::make(output.dir(), &state));
     let made = written.and_then(|()| bring_up(output, state.clone(), None, log));
     if made.is_err() {
-        // A cluster that never came up leaves nothing behind.
+        // Clean up after a cluster that never came up.
         let _ = down::stop_all(output, &state);
         let _ = down::remove(output, &state);
         if !existed {
@@ -282,10 +287,10 @@ fn make(
 }
 
 fn just_been_at_work(output: &Output) -> String {
-    format!("another orrery up or down has just been at work in {}", output.dir().display())
+    format!("a concurrent orrery up or down modified {}", output.dir().display())
 }
 
-/// Starts what does not run, and changes the cluster as planned.
+/// Starts any stopped processes, then applies the pending reconfiguration.
 fn bring_up(
     output: &Output,
     mut state: State,
@@ -306,7 +311,7 @@ fn bring_up(
         state = next;
         files::write(output, &state, Some(&model))?;
     }
-    let unfinished = "the change is not finished; another orrery up goes on with it";
+    let unfinished = "reconfiguration is incomplete; run orrery up again to resume it";
     let is_changing = state.change.is_some();
     if is_changing {
         if state.is_contained {
@@ -322,7 +327,7 @@ fn bring_up(
     if matches!(account, bootstrap::Account::Founded | bootstrap::Account::Kept) {
         match runtime.block_on(bootstrap::place(output, &state)) {
             Ok(region) => log.info(&format!("The leader is in {region}")),
-            // It serves all the same.
+            // Not fatal: the cluster still serves requests.
             Err(error) => log.warn(&format!("{error:#}")),
         }
     }
@@ -341,13 +346,13 @@ async fn start(
     log.info(&format!("Starting deployment ({}). This will take some time...", state.deployment));
     if started.running > 0 {
         let all = state.processes().count();
-        log.info(&format!("{} of {all} processes run already", started.running));
+        log.info(&format!("{} of {all} processes are already running", started.running));
     }
     started.start(output, state)?;
     let took = started.wait(output, state, regions).await?;
     let took = took.iter().map(|(region, took)| format!("{region} in {} ms", took.as_millis()));
     let took = took.collect::<Vec<_>>().join(", ");
-    log.info(&format!("A write through every region works: {took}"));
+    log.info(&format!("Test write succeeded in every region: {took}"));
     Ok(())
 }
 
@@ -370,13 +375,10 @@ fn next_steps(output: &Path, state: &State) -> String {
         false => format!(" --output {dir}"),
     };
     text.push_str(&format!(
-        "\nMembers of one region from another, with the delay between: {dir}/{endpoints}\n\
-         \nNext steps:\n  \
-           . {dir}/{environment}\n  \
-           etcdctl --cert={dir}/etcdclient.crt --key={dir}/etcdclient.key --endpoints={url} \
-           put /registry/greeting hello\n  \
-           {kubectl}orrery verify{at}\n  \
-           orrery down{at}\n",
+        "\nCross-region endpoints, with emulated latency: {dir}/{endpoints}\n\nNext steps:\n  . \
+         {dir}/{environment}\n  etcdctl --cert={dir}/etcdclient.crt --key={dir}/etcdclient.key \
+         --endpoints={url} put /registry/greeting hello\n  {kubectl}orrery verify{at}\n  orrery \
+         down{at}\n",
         endpoints = cluster_dir::ENDPOINTS,
         environment = cluster_dir::ENVIRONMENT,
         kubectl = kubernetes::next_step(output, state),

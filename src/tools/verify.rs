@@ -1,5 +1,5 @@
-//! `orrery verify`: whether a cluster does what the articles of its predecessor tried, and what
-//! those had to leave out.
+//! `orrery verify`: smoke test of a local cluster. Covers the operations that the articles on etcd
+//! in Cosmos DB tried, and those they had to omit.
 
 mod checks;
 mod kubernetes;
@@ -17,14 +17,14 @@ use base::tool::{
     table::{Column, table},
 };
 
-/// Check the cluster that orrery up started.
+/// Run smoke tests against the cluster started by orrery up.
 ///
-/// Keys without values, a write and a read through every region, lock, lease, watch, and nodes
-/// where there is a control plane. The exit status is 1 when a check fails.
+/// Checks a keys-only range, a write and a read in every region, locks, leases, watches and, if
+/// there is a control plane, Kubernetes nodes. Exits with status 1 if a check fails.
 #[derive(Debug, Parser)]
 #[command(name = "orrery verify")]
 struct Arguments {
-    /// Where orrery up put everything.
+    /// Cluster directory created by orrery up.
     #[arg(
         long,
         short = 'o',
@@ -40,13 +40,13 @@ struct Arguments {
     write_out: Format,
 }
 
-/// All that was found.
+/// The results of all checks.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
     cluster: String,
     is_healthy: bool,
-    /// `null` while there is none.
+    /// `null` if there is no leader.
     leader_region: Option<String>,
     checks: Vec<Check>,
     members: Vec<Standing>,
@@ -55,7 +55,7 @@ struct Report {
 #[derive(Debug, Serialize)]
 struct Check {
     check: &'static str,
-    /// Where it was done, if not everywhere.
+    /// The region the check ran in; empty if it is not region-specific.
     region: String,
     #[serde(flatten)]
     outcome: Outcome,
@@ -66,20 +66,19 @@ struct Check {
 enum Outcome {
     Ok(String),
     Failed(String),
-    /// There is nothing to check.
+    /// The check does not apply.
     Skipped(String),
 }
 
-/// The status of a member.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Standing {
     region: String,
     member: String,
     is_leader: bool,
-    /// `null` for a member that does not answer.
+    /// `null` if the member did not respond.
     revision: Option<i64>,
-    /// Revisions behind the member that is farthest ahead.
+    /// Revisions behind the most up-to-date member.
     lag: Option<i64>,
     version: String,
 }
@@ -93,7 +92,7 @@ impl From<anyhow::Result<String>> for Outcome {
     }
 }
 
-/// `arguments` begin with the word `verify`.
+/// Runs the command. The first argument is `verify`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("verify: {}", it.message))? {
@@ -102,7 +101,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         };
     let output = Output::new(&arguments.output).context("verify")?;
     let state = output.made().context("verify")?;
-    // Otherwise all checks would fail, each with what a member says about it.
+    // Fail early on a bad client certificate, rather than once per check.
     output.strong_pair().context("verify")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = runtime.block_on(verify(&output, &state));
@@ -133,8 +132,9 @@ async fn verify(output: &Output, state: &State) -> Report {
     }
 }
 
-/// The line of the articles, which Cosmos DB answered with `Unimplemented`. With the variable in
-/// place of its flag it works whether or not `_output/env` was sourced: etcdctl refuses both.
+/// Returns the etcdctl command from the articles, which Cosmos DB rejected as `Unimplemented`. The
+/// CA is passed as an environment variable so that the command also works after sourcing
+/// `_output/env`: etcdctl rejects a variable combined with its flag.
 fn etcdctl(output: &std::path::Path, state: &State) -> String {
     let dir = output.display();
     let first = state.plan.serving_regions().into_iter().next().unwrap_or_default();
@@ -160,7 +160,7 @@ impl Report {
         let members = self.members.iter().map(|standing| {
             let role = if standing.is_leader { "leader" } else { "" };
             let revision = match standing.revision {
-                None => "no answer".to_owned(),
+                None => "no response".to_owned(),
                 revision => number(revision),
             };
             let (region, member) = (standing.region.clone(), standing.member.clone());
@@ -180,14 +180,13 @@ impl Report {
         };
         let failed = self.checks.iter().filter(|it| matches!(it.outcome, Outcome::Failed(_)));
         let verdict = match (self.is_healthy, failed.count()) {
-            (true, _) => "All is well.".to_owned(),
-            (false, 0) => "Not all members answer.".to_owned(),
+            (true, _) => "All checks passed.".to_owned(),
+            (false, 0) => "Some members did not respond.".to_owned(),
             (false, 1) => "1 check failed.".to_owned(),
             (false, failed) => format!("{failed} checks failed."),
         };
         format!(
-            "Keys without their values, as etcdctl asks for them:\n  {etcdctl}\n\n{}\n{}\n{leader} \
-             {verdict}\n",
+            "To run the keys-only check with etcdctl:\n  {etcdctl}\n\n{}\n{}\n{leader} {verdict}\n",
             table(headings, checks),
             table(standings, members)
         )

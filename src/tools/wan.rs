@@ -1,10 +1,10 @@
-//! `orrery wan`: the network between regions, played by one process on one machine.
+//! `orrery wan`: a single-process emulator of the network between regions.
 //!
-//! Each region has an HTTP proxy. A process in region A reaches a member in region B by the name
-//! `NAME.B.CLUSTER.test`, which only proxies know, through A's proxy; so the proxy knows source and
-//! target, and delays bytes by half the round trip between them. What cannot use a proxy connects
-//! to a relay instead: one port for each region and member. A file names all of them; a socket
-//! takes faults.
+//! Each region has an HTTP proxy. A process in region A connects through A's proxy to
+//! `NAME.B.CLUSTER.test`, a name that only the proxies resolve. The proxy therefore knows both
+//! regions, and delays bytes by half their round-trip time. Clients that cannot use a proxy connect
+//! to a relay: one port per region and member. The topology is read from a file, and faults are
+//! injected over a control socket.
 
 pub(crate) mod control;
 pub(crate) mod fault;
@@ -49,26 +49,26 @@ use base::{
     tool::{Parsed, parse},
 };
 
-/// Connections carried at a time. Each may hold two pipes' worth of bytes in flight, so this also
-/// bounds the memory; fifteen members in five regions need a quarter of it.
+/// Maximum concurrent connections. Also bounds memory, since each connection buffers in two pipes.
+/// 15 members in 5 regions need a quarter of this.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// Play the network between regions on this machine.
+/// Emulate the network between regions on this machine.
 ///
-/// A file (JSON) says which regions and members there are; `orrery up` writes one.
+/// Regions and members are defined in a JSON topology file, which `orrery up` generates.
 #[derive(Debug, Parser)]
 #[command(name = "orrery wan")]
 struct Arguments {
-    /// What there is and where: regions, members, relays, round trips.
+    /// Topology file: regions, members, relays and round-trip times.
     #[arg(long, value_name = "FILE")]
     topology: PathBuf,
 
-    /// Round trips to use instead: {"names": [...], "milliseconds": [[...]]}.
+    /// Override the round-trip times: {"names": [...], "milliseconds": [[...]]}.
     #[arg(long, value_name = "FILE")]
     matrix: Option<PathBuf>,
 }
 
-/// All regions and members, and what is wrong between them.
+/// The WAN emulator's state: the topology and the active faults.
 #[derive(Debug)]
 pub(crate) struct World {
     topology: watch::Sender<Arc<Topology>>,
@@ -76,7 +76,7 @@ pub(crate) struct World {
     connections: Arc<Semaphore>,
 }
 
-/// `arguments` begin with the word `wan`.
+/// Runs the command. The first argument is `wan`.
 pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let arguments: Arguments =
         match parse(arguments).map_err(|it| anyhow!("wan: {}", it.message))? {
@@ -84,7 +84,7 @@ pub(super) fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
             Parsed::Run(arguments) => arguments,
         };
     let topology = read(&arguments).context("wan")?;
-    // Each connection takes five of them.
+    // Each connection uses 5 file descriptors.
     base::tool::allow_files();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
@@ -102,13 +102,13 @@ fn read(arguments: &Arguments) -> anyhow::Result<Topology> {
         topology.matrix = matrix.with_context(|| path.display().to_string())?;
     }
     topology.check().with_context(about)?;
-    // Next to the file, wherever the process was started.
+    // The socket path is relative to the topology file, not the working directory.
     let folder = path.parent().unwrap_or(std::path::Path::new("")).to_owned();
     topology.control = folder.join(&topology.control);
     Ok(topology)
 }
 
-/// A file that people write, in whatever encoding their editor has saved it.
+/// Reads a hand-edited text file in any supported encoding.
 pub(crate) fn text(path: &Path) -> anyhow::Result<String> {
     Ok(base::small_file::read_text(path)?)
 }
@@ -120,7 +120,7 @@ async fn serve(topology: Topology) -> anyhow::Result<()> {
     let (control, topology) = (world.listen().await?, world.topology());
     telemetry::say(
         "info",
-        "playing the network between regions",
+        "WAN emulator started",
         &Map::from_iter([
             ("regions".to_owned(), Value::from(topology.regions.len())),
             ("members".to_owned(), Value::from(topology.members.len())),
@@ -130,7 +130,7 @@ async fn serve(topology: Topology) -> anyhow::Result<()> {
     tokio::select! {
         _ = stop.recv() => (),
         _ = interrupt.recv() => (),
-        () = control::serve(control, world.clone()) => bail!("the control socket is gone"),
+        () = control::serve(control, world.clone()) => bail!("control socket closed"),
     }
     let _ = std::fs::remove_file(&topology.control);
     Ok(())
@@ -145,12 +145,12 @@ impl World {
         })
     }
 
-    /// As it is now.
+    /// Returns the current topology.
     pub(crate) fn topology(&self) -> Arc<Topology> {
         self.topology.borrow().clone()
     }
 
-    /// Binds everything and serves proxies and relays; the control socket is returned.
+    /// Binds all listeners and starts the proxies and relays. Returns the control socket.
     pub(crate) async fn listen(self: &Arc<World>) -> anyhow::Result<UnixListener> {
         let topology = self.topology();
         remove_left_over(&topology.control).await?;
@@ -161,11 +161,12 @@ impl World {
         Ok(control)
     }
 
-    /// Goes on with another topology. Existing connections stay as they are, even to members that
-    /// leave; the control socket stays where it is.
+    /// Replaces the topology. Open connections are kept, even to removed members, and the control
+    /// socket does not move.
     ///
     /// # Errors
-    /// It is invalid, or a new proxy or relay cannot listen; nothing has changed then.
+    /// Fails without changing anything if the topology is invalid or a new listener cannot be
+    /// bound.
     pub(crate) fn load(self: &Arc<World>, topology: Topology) -> anyhow::Result<()> {
         topology.check()?;
         let before = self.topology();
@@ -182,16 +183,16 @@ impl World {
         }
     }
 
-    /// The way from one spot to another.
+    /// Returns the one-way link between two localities.
     fn link(&self, from: &Spot, to: &Spot) -> Link {
         let round_trip = self.topology.borrow().matrix.round_trip(&from.region, &to.region);
-        // A topology that was checked has every pair; a region that has left since counts as near.
+        // A validated topology has every pair. A region removed since then gets no delay.
         let one_way = round_trip.unwrap_or_default() / 2;
         self.faults.link(from.clone(), to.clone(), one_way)
     }
 }
 
-/// Listens at all doors that are not there yet.
+/// Binds the listeners that are not in `bound`.
 fn bind(
     topology: &Topology,
     known: &[(SocketAddr, Door)],

@@ -1,25 +1,25 @@
-//! Copies of a directory: at rest, and as a crash of the process that works in it would leave it.
+//! Directory copies, including crash-consistent copies of a directory in use.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// Copies a directory in which RocksDB works; what it keeps in memory is not in the copy.
+/// Copies a live RocksDB directory as a process crash would leave it: without in-memory state.
 pub fn take_image(from: &Path, to: &Path) {
     loop {
-        // RocksDB compacts in the background: a copy counts if nothing has changed meanwhile.
+        // RocksDB compacts in the background, so retry until no file changed during the copy.
         let before = listing(from);
         if let (Ok(before), Ok(()), Ok(after)) = (before, copy(from, to), listing(from))
             && before == after
         {
             return;
         }
-        let _ = fs::remove_dir_all(to); // made anew
+        let _ = fs::remove_dir_all(to); // recreated by the next attempt
     }
 }
 
-/// Every file that matters, with its size.
+/// Lists all files with their sizes, except RocksDB's info logs.
 fn listing(folder: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     if !folder.is_dir() {
@@ -38,15 +38,15 @@ fn listing(folder: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     Ok(found)
 }
 
-/// Copies the files of a directory and of those in it, without RocksDB's text logs.
+/// Copies a directory recursively, except RocksDB's info logs.
 ///
 /// # Errors
-/// A file can't be read or written.
+/// Fails if a file cannot be read or written.
 pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for (path, _) in listing(from)? {
-        let copied = to.join(path.strip_prefix(from).expect("it is inside"));
-        fs::create_dir_all(copied.parent().expect("it has a name"))?;
+        let copied = to.join(path.strip_prefix(from).expect("path is under `from`"));
+        fs::create_dir_all(copied.parent().expect("file has a parent"))?;
         fs::copy(&path, copied)?;
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! A member's disk: an ext4 image on a loop device, which can lose its power, fill up, be slow and
-//! die.
+//! A fault-injectable disk: an ext4 image on a loop device that can lose power, fill up, slow down
+//! or fail.
 //!
-//! Killing a process alone never shows a missing fsync: the page cache stays.
+//! Killing a process never exposes a missing fsync, because the page cache survives.
 
 use std::{
     fs,
@@ -12,18 +12,18 @@ use anyhow::{Context, Result};
 
 use crate::tool::run;
 
-/// `FS_IOC_SHUTDOWN` without flushing the journal, on the directory given. Perl is part of every
-/// Debian, and the call from Rust would need `unsafe`.
+/// Perl script that calls `FS_IOC_SHUTDOWN` on a directory without flushing the journal. Every
+/// Debian has Perl, and the ioctl would need `unsafe` in Rust.
 const SHUTDOWN: &str = r#"
     sysopen(my $directory, $ARGV[0], 0) or die $!;
     my $without_flushing = pack("I", 2);
     ioctl($directory, 0x8004587d, $without_flushing) or die $!;
 "#;
 
-/// Where version 1 of control groups bounds the writes of a device.
+/// The cgroup v1 file that limits a device's write IOPS.
 const THROTTLE: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_iops_device";
 
-/// Mounted until it is dropped.
+/// A mounted disk image. Unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
@@ -31,18 +31,18 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// The image is sparse, so it takes only what is written.
+    /// Creates and mounts a sparse image, which uses only the space written to it.
     ///
     /// # Errors
-    /// Says what this machine lacks.
+    /// Fails if the host lacks a required tool or privilege.
     pub fn make(directory: &Path, name: &str, gibibytes: u32) -> Result<Disk> {
         Disk::of_mebibytes(directory, name, gibibytes << 10)
     }
 
-    /// As [`Disk::make`], for a small disk.
+    /// Like [`Disk::create`], with the size in MiB.
     ///
     /// # Errors
-    /// Says what this machine lacks.
+    /// Fails if the host lacks a required tool or privilege.
     pub fn of_mebibytes(directory: &Path, name: &str, mebibytes: u32) -> Result<Disk> {
         let image = directory.join(format!("{name}.ext4"));
         let mount = directory.join(name);
@@ -58,18 +58,18 @@ impl Disk {
         &self.mount
     }
 
-    /// From now on every operation fails, and what was not synced is gone.
+    /// Simulates power loss: unsynced data is discarded and all further I/O fails.
     pub fn cut_power(&self) -> Result<()> {
         run("perl", &["-e", SHUTDOWN, text(&self.mount)]).map(drop)
     }
 
-    /// Mounts the disk again. No process may have a file of it open.
+    /// Remounts the disk. No process may have a file open on it.
     pub fn restore_power(&self) -> Result<()> {
         self.unmount()?;
         self.mount()
     }
 
-    /// Fills the disk, but for this many bytes.
+    /// Fills the disk until only `bytes_left` are free.
     pub fn fill(&self, bytes_left: u64) -> Result<()> {
         let free = run("stat", &["-f", "-c", "%a %S", text(&self.mount)])?;
         let (blocks, size) = free.trim().split_once(' ').context("stat -f prints two numbers")?;
@@ -85,7 +85,7 @@ impl Disk {
         }
     }
 
-    /// Allows this many writes per second; 0 allows all.
+    /// Limits writes per second. 0 removes the limit.
     pub fn throttle(&self, writes: u32) -> Result<()> {
         let device = run("findmnt", &["-n", "-o", "MAJ:MIN", text(&self.mount)])?;
         let rule = format!("{} {writes}", device.trim());
@@ -107,14 +107,14 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Not every machine can throttle.
+        // Not every host supports throttling.
         let _ = self.throttle(0);
         if let Err(error) = self.unmount() {
-            eprintln!("a disk stays mounted: {error:#}");
+            eprintln!("failed to unmount disk: {error:#}");
         }
     }
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("temporary paths are text")
+    path.to_str().expect("temporary paths are UTF-8")
 }

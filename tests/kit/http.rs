@@ -1,4 +1,4 @@
-//! As much of an HTTP/1.1 client as the samples need.
+//! A minimal HTTP/1.1 client for tests.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Longer than any answer takes on a busy machine.
+/// Response timeout, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 pub struct Request<'a> {
@@ -19,7 +19,7 @@ pub struct Request<'a> {
     pub path: &'a str,
     pub headers: Vec<(String, String)>,
     pub body: &'a str,
-    /// Hangs up when the body has this many lines.
+    /// Disconnects after reading this many lines of a chunked body.
     pub lines: usize,
 }
 
@@ -41,14 +41,14 @@ pub async fn ask(address: SocketAddr, request: &Request<'_>) -> Answer {
     exchange(TcpStream::connect(address).await.unwrap(), address, request).await
 }
 
-/// Asks over an existing connection.
+/// Sends `request` over an existing connection.
 pub async fn exchange(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     address: SocketAddr,
     request: &Request<'_>,
 ) -> Answer {
     let answer = timeout(PATIENCE, talk(socket, address, request)).await;
-    answer.unwrap_or_else(|_| panic!("{} {} is not answered", request.method, request.path))
+    answer.unwrap_or_else(|_| panic!("{} {} timed out", request.method, request.path))
 }
 
 async fn talk(
@@ -66,7 +66,7 @@ async fn talk(
     socket.write_all(head.as_bytes()).await.unwrap();
 
     let status = line(&mut socket).await;
-    let status = status.split(' ').nth(1).unwrap_or_else(|| panic!("{status:?} has a status"));
+    let status = status.split(' ').nth(1).unwrap_or_else(|| panic!("bad status line {status:?}"));
     let status = status.parse().unwrap();
     let mut headers = Vec::new();
     loop {

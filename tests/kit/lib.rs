@@ -1,5 +1,5 @@
-//! What tests and benchmarks of real processes share: members of ours or of etcd, load on them,
-//! plain HTTP to them, and the machine that all of it runs on.
+//! Shared helpers for tests and benchmarks that run real processes: Orrery or etcd clusters, load
+//! generation, an HTTP client and host utilities.
 
 pub mod directory;
 pub mod disk;
@@ -15,10 +15,10 @@ pub mod tool;
 
 use std::path::PathBuf;
 
-/// The `orrery` that cargo has built with the program that runs.
+/// Returns the path of the `orrery` binary that cargo built alongside the current executable.
 pub fn orrery() -> PathBuf {
-    let program = std::env::current_exe().expect("a process can name its file");
+    let program = std::env::current_exe().expect("current executable has a path");
     // Cargo puts tests into deps/.
     let built = program.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
-    built.expect("a file is in a directory").join("orrery")
+    built.expect("executable has a parent directory").join("orrery")
 }

@@ -1,21 +1,22 @@
-//! The machine that tests and benchmarks run on: one heavy thing at a time, and what processes use.
+//! Host utilities for tests and benchmarks: a lock that serializes heavy tests, and process memory
+//! usage.
 
 use std::{
     fs::{self, File},
     io::{self, Write as _},
 };
 
-/// Waits until nothing else on this machine loads or measures, and keeps it so until dropped.
+/// Takes the host-wide lock for heavy tests and benchmarks, held until the result is dropped.
 ///
-/// The lock is the file's, so a process that dies gives it back.
+/// It is a file lock, so it is released if the process dies.
 pub fn exclusive() -> File {
     let path = std::env::temp_dir().join("orrery-heavy.lock");
-    let file = File::create(&path).expect("the temporary directory takes files");
-    file.lock().expect("a lock file can be locked");
+    let file = File::create(&path).expect("failed to create lock file");
+    file.lock().expect("failed to take file lock");
     file
 }
 
-/// "2 cores of an AMD EPYC, 24 GiB, Linux 6.18".
+/// Describes the host, for example "2 cores of an AMD EPYC, 24 GiB, Linux 6.18".
 pub fn description() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
@@ -23,7 +24,7 @@ pub fn description() -> String {
         Some(line.split_once(':')?.1.trim().to_owned())
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    // Its family: the first words, up to one with a number.
+    // Keep only the CPU family: the words before the first one with a digit.
     let model = field(&read("/proc/cpuinfo"), "model name").unwrap_or_default();
     let words =
         model.split_whitespace().take_while(|it| !it.contains(|c: char| c.is_ascii_digit()));
@@ -35,35 +36,35 @@ pub fn description() -> String {
     let release = release.split('.').take(2).collect::<Vec<_>>().join(".");
     let load = read("/proc/loadavg");
     let load = load.split(' ').next().and_then(|it| it.parse::<f64>().ok()).unwrap_or_default();
-    // What the row before has left of itself is less.
+    // Residual load from the previous benchmark stays below this threshold.
     let busy = if load > cores as f64 + 1.0 { ", **busy with other work**" } else { "" };
     format!("{cores} cores of an {model}, {gib} GiB, Linux {release}{busy}")
 }
 
-/// How often a fault is repeated: few in CI, more by command.
+/// Returns how often to repeat each fault: 3, unless `ORRERY_FAULT_ROUNDS` is set.
 pub fn fault_rounds() -> u32 {
     let rounds = std::env::var("ORRERY_FAULT_ROUNDS").ok();
     rounds.map_or(3, |text| text.parse().expect("ORRERY_FAULT_ROUNDS is a number"))
 }
 
-/// Says something that must be seen, although a passing test's output is captured.
+/// Prints to stderr, bypassing the test harness's output capture.
 pub fn announce(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// The most memory in bytes that a running process has ever held.
+/// Returns the peak RSS of a running process, in bytes.
 pub fn peak_resident_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmHWM:")
 }
 
-/// The memory in bytes that a running process holds now.
+/// Returns the current RSS of a running process, in bytes.
 pub fn resident_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmRSS:")
 }
 
 fn status_bytes(pid: u32, field: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("process is running");
     let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|rest| rest.split_whitespace().next()).expect("status has the field");
-    kib.parse::<u64>().expect("it is a number") * 1024
+    kib.parse::<u64>().expect("field is a number") * 1024
 }

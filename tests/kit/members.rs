@@ -1,4 +1,5 @@
-//! A cluster of server processes on loopback, which tests start, kill, stop and start again.
+//! A test cluster of server processes on loopback, which can be started, killed, paused and
+//! restarted.
 
 use std::{
     fs::{self, File},
@@ -21,38 +22,38 @@ use tokio::time::sleep;
 
 use crate::port::Port;
 
-/// What a server logs when it is ready for clients; etcd's tests wait for it, too.
+/// The log message that signals readiness. etcd's tests wait for the same one.
 const READY: &str = "ready to serve client requests";
 
-/// Longer than a start with recovery takes on a busy machine.
+/// Startup timeout. Allows for crash recovery on a busy machine.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Longer than a stop with a transfer of leadership takes.
+/// Shutdown timeout. Allows for a leadership transfer.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
 const POLL: Duration = Duration::from_millis(5);
 
-/// In a cluster's temporary directory.
+/// Certificate directory, relative to the cluster's temporary directory.
 const CERTIFICATES: &str = "certs";
 
-/// What to start.
+/// Configuration of a test cluster.
 pub struct Setup {
     pub binary: PathBuf,
     pub flags: Vec<String>,
-    /// Flags of each member alone, where there are any.
+    /// Additional flags for individual members, by index.
     pub own_flags: Vec<Vec<String>>,
     pub environment: Vec<(String, String)>,
-    /// How many files each member may have open, if fewer than the test may.
+    /// Open-file limit for each member. `None` inherits the test's limit.
     pub open_files: Option<u32>,
-    /// One for each member. Members do not share it, and it need not exist.
+    /// One data directory per member. It need not exist yet.
     pub data_dirs: Vec<PathBuf>,
-    /// What clients connect with, if the members require certificates.
+    /// Client TLS options, if the members require certificates.
     tls: Option<TlsOptions>,
     home: TempDir,
 }
 
 impl Setup {
-    /// Members of the server under test, with data in a temporary directory.
+    /// Configures `size` members of the server under test, with data in a temporary directory.
     pub fn new(size: usize) -> Setup {
         let home = tempfile::Builder::new().prefix("orrery-cluster-").tempdir().unwrap();
         let data_dirs = (0..size).map(|at| home.path().join(format!("m{at}.data"))).collect();
@@ -70,7 +71,7 @@ impl Setup {
         }
     }
 
-    /// The same, with certificates that members require from clients and from each other.
+    /// Like `new`, with mutual TLS for clients and peers.
     pub fn secure(size: usize) -> Setup {
         let mut setup = Setup::new(size);
         let dir = setup.home.path().join(CERTIFICATES);
@@ -78,7 +79,7 @@ impl Setup {
             .args(["certs", "--host", "127.0.0.1", "--out", path_text(&dir)])
             .stdout(Stdio::null())
             .status();
-        assert!(made.unwrap().success(), "no certificates");
+        assert!(made.unwrap().success(), "orrery certs failed");
         let file = |name: &str| path_text(&dir.join(name)).to_owned();
         for (prefix, name, ca) in
             [("", "server", "client-ca.crt"), ("peer-", "peer", "peer-ca.crt")]
@@ -97,12 +98,12 @@ impl Setup {
         setup
     }
 
-    /// The directory with the certificates, if the members require any.
+    /// Returns the certificate directory, if TLS is enabled.
     pub fn certificates(&self) -> Option<PathBuf> {
         self.tls.is_some().then(|| self.home.path().join(CERTIFICATES))
     }
 
-    /// Members that do not run yet.
+    /// Creates the cluster without starting any member.
     pub fn prepare(self) -> Cluster {
         let members = (0..self.data_dirs.len()).map(|at| self.member(at)).collect();
         Cluster { members, setup: self }
@@ -137,7 +138,7 @@ impl Setup {
     }
 }
 
-/// The binary that `ORRERY_BIN` names, or else the one that cargo built.
+/// Returns `ORRERY_BIN` if set, otherwise the binary that cargo built.
 pub fn server_under_test() -> PathBuf {
     let named = std::env::var_os("ORRERY_BIN");
     named.map_or_else(crate::orrery, PathBuf::from)
@@ -148,12 +149,12 @@ struct Member {
     peer_port: Port,
     data_dir: PathBuf,
     log: PathBuf,
-    /// Bytes of the log that earlier processes of this member wrote.
+    /// Log offset at which the current process's output starts.
     log_read: usize,
     process: Option<Child>,
-    /// Started with the cluster, not added later.
+    /// Whether the member is part of the initial cluster, rather than added later.
     founder: bool,
-    /// No member any more.
+    /// Whether the member has been removed from the cluster.
     removed: bool,
 }
 
@@ -169,14 +170,14 @@ impl Member {
     }
 
     fn running_pid(&self) -> Pid {
-        Pid::from_raw(self.pid().expect("the member runs").try_into().unwrap())
+        Pid::from_raw(self.pid().expect("member is running").try_into().unwrap())
     }
 
     fn signal(&self, signal: Signal) {
         signal::kill(self.running_pid(), signal).unwrap();
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             process.kill().unwrap();
@@ -185,7 +186,7 @@ impl Member {
     }
 }
 
-/// Members on loopback. They die with it.
+/// A cluster on loopback. Dropping it kills all members.
 pub struct Cluster {
     members: Vec<Member>,
     setup: Setup,
@@ -201,7 +202,7 @@ impl Cluster {
         (0..self.members.len()).filter(|&at| !self.members[at].removed).collect()
     }
 
-    /// Client URLs of all members.
+    /// Returns the client URLs of all members.
     pub fn endpoints(&self) -> Vec<String> {
         self.indices().into_iter().map(|at| self.endpoint(at)).collect()
     }
@@ -214,7 +215,8 @@ impl Cluster {
         self.members[at].peer_port.url()
     }
 
-    /// Makes ports and a directory for one more member, to be started once the cluster knows it.
+    /// Allocates ports and a data directory for a new member, and returns its index. Start it after
+    /// adding it to the cluster.
     pub fn prepare_member(&mut self) -> usize {
         let at = self.members.len();
         self.setup.data_dirs.push(self.setup.home.path().join(format!("m{at}.data")));
@@ -223,20 +225,20 @@ impl Cluster {
         at
     }
 
-    /// Has a member that does not run listen for its peers at another port from now on.
+    /// Assigns a new peer port to a stopped member.
     pub fn move_peers(&mut self, at: usize) {
-        assert!(self.members[at].process.is_none(), "member {at} runs");
+        assert!(self.members[at].process.is_none(), "member {at} is running");
         self.members[at].peer_port = self.setup.member(at).peer_port;
     }
 
-    /// Has two members that do not run listen for their peers at each other's port from now on.
+    /// Swaps the peer ports of two stopped members.
     pub fn swap_peers(&mut self, pair: [usize; 2]) {
         let [one, other] = self.members.get_disjoint_mut(pair).unwrap();
         std::mem::swap(&mut one.peer_port, &mut other.peer_port);
     }
 
-    /// Makes ports and a directory, which is not there yet, for another process that takes itself
-    /// for this member. It counts for nothing else.
+    /// Allocates ports and a data directory path for a second process with the same name as member
+    /// `original`. The duplicate is excluded from `indices`.
     pub fn prepare_twin(&mut self, of: usize) -> usize {
         let at = self.prepare_member();
         self.members[at].removed = true;
@@ -244,28 +246,28 @@ impl Cluster {
         at
     }
 
-    /// The cluster has removed it: it does not count any more.
+    /// Marks a member as removed, which excludes it from `indices`.
     pub fn forget(&mut self, at: usize) {
         self.members[at].removed = true;
     }
 
-    /// It has been added to a cluster that exists, and starts without data.
+    /// Makes a member without data join the existing cluster at its next start.
     pub fn join(&mut self, at: usize) {
         self.members[at].founder = false;
     }
 
-    /// Flags of every start from now on, besides those that make it a member.
+    /// Sets the extra flags for all later starts.
     pub fn set_flags(&mut self, flags: &[&str]) {
         self.setup.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     }
 
-    /// Environment variables of every start from now on.
+    /// Sets the environment variables for all later starts.
     pub fn set_environment(&mut self, variables: &[(&str, &str)]) {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         self.setup.environment = variables.iter().map(owned).collect();
     }
 
-    /// Flags that a member alone is started with from now on.
+    /// Sets the extra flags for later starts of one member.
     pub fn set_own_flags(&mut self, at: usize, flags: &[&str]) {
         let all = &mut self.setup.own_flags;
         all.resize(all.len().max(at + 1), Vec::new());
@@ -276,21 +278,21 @@ impl Cluster {
         &self.members[at].data_dir
     }
 
-    /// Destroys the data of a member that does not run.
+    /// Deletes the data of a stopped member.
     pub fn wipe(&self, at: usize) {
-        assert!(self.members[at].process.is_none(), "member {at} runs");
+        assert!(self.members[at].process.is_none(), "member {at} is running");
         fs::remove_dir_all(&self.members[at].data_dir).unwrap();
     }
 
-    /// Waits until a member has ended by itself.
+    /// Waits for a member to exit on its own.
     pub async fn ended(&mut self, at: usize) -> ExitStatus {
         let begin = Instant::now();
-        let process = self.members[at].process.as_mut().expect("it was started");
+        let process = self.members[at].process.as_mut().expect("member was started");
         let status = loop {
             if let Some(status) = process.try_wait().unwrap() {
                 break status;
             }
-            assert!(begin.elapsed() < STOP_DEADLINE, "member {at} does not end by itself");
+            assert!(begin.elapsed() < STOP_DEADLINE, "member {at} did not exit");
             sleep(POLL).await;
         };
         self.members[at].process = None;
@@ -305,17 +307,17 @@ impl Cluster {
         self.members[at].peer_port.address
     }
 
-    /// The process of a member that runs.
+    /// Returns the PID of a running member.
     pub fn pid(&self, at: usize) -> u32 {
-        self.members[at].pid().expect("the member runs")
+        self.members[at].pid().expect("member is running")
     }
 
-    /// What a member has logged, in all its lives.
+    /// Returns a member's log across all restarts.
     pub fn log(&self, at: usize) -> String {
         String::from_utf8_lossy(&fs::read(&self.members[at].log).unwrap()).into_owned()
     }
 
-    /// SIGKILL, to all of them before the first is waited for.
+    /// Sends SIGKILL to all `victims`, then waits for them to exit.
     pub fn kill(&mut self, victims: &[usize]) {
         for &at in victims {
             self.members[at].signal(Signal::SIGKILL);
@@ -330,34 +332,34 @@ impl Cluster {
         for &at in victims {
             self.members[at].signal(Signal::SIGSTOP);
         }
-        // The signal is asynchronous: on a busy machine, other threads answer requests until one
-        // has handled it. WNOWAIT leaves the status of a member that has exited to its `Child`.
+        // SIGSTOP is asynchronous: on a busy machine, other threads keep serving requests until one
+        // handles it. WNOWAIT leaves an exited member's status for its `Child` to collect.
         let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
         for &at in victims {
             waitid(Id::Pid(self.members[at].running_pid()), flags).unwrap();
         }
     }
 
-    /// SIGCONT: a paused process goes on.
+    /// Resumes paused members with SIGCONT.
     pub fn resume(&self, paused: &[usize]) {
         for &at in paused {
             self.members[at].signal(Signal::SIGCONT);
         }
     }
 
-    /// SIGTERM, and waits until the process has ended.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self, at: usize) {
         self.members[at].signal(Signal::SIGTERM);
         let begin = Instant::now();
-        let process = self.members[at].process.as_mut().expect("the member runs");
+        let process = self.members[at].process.as_mut().expect("member is running");
         while process.try_wait().unwrap().is_none() {
-            assert!(begin.elapsed() < STOP_DEADLINE, "member {at} does not stop");
+            assert!(begin.elapsed() < STOP_DEADLINE, "member {at} did not stop");
             sleep(POLL).await;
         }
         self.members[at].process = None;
     }
 
-    /// Starts members that do not run and waits until they are ready.
+    /// Starts stopped members and waits until they are ready.
     pub async fn restart(&mut self, members: &[usize]) -> Result<(), String> {
         for &at in members {
             self.spawn(at);
@@ -368,22 +370,22 @@ impl Cluster {
                 let process = self.members[at].process.as_mut().expect("just started");
                 if let Some(status) = process.try_wait().unwrap() {
                     self.members[at].process = None;
-                    return Err(format!("member {at} ended while it started: {status}"));
+                    return Err(format!("member {at} exited during startup: {status}"));
                 }
             }
             if begin.elapsed() > START_DEADLINE {
-                return Err(format!("members {members:?} are not all ready in {START_DEADLINE:?}"));
+                return Err(format!("members {members:?} not ready after {START_DEADLINE:?}"));
             }
             sleep(POLL).await;
         }
         Ok(())
     }
 
-    /// Starts a member that does not run and does not wait for it.
+    /// Starts a stopped member without waiting for it.
     pub fn spawn(&mut self, at: usize) {
         let arguments = self.arguments(at);
         let member = &mut self.members[at];
-        assert!(member.process.is_none(), "member {at} runs already");
+        assert!(member.process.is_none(), "member {at} is already running");
         let log = File::options().create(true).append(true).open(&member.log).unwrap();
         member.log_read = log.metadata().unwrap().len().try_into().unwrap();
         let process = self
@@ -401,7 +403,8 @@ impl Cluster {
         member.process = Some(process);
     }
 
-    /// The flags that say which member of which cluster this is; `snapshot restore` takes them too.
+    /// Returns the flags that identify a member and its cluster. `snapshot restore` accepts them
+    /// too.
     pub fn identity_flags(&self, at: usize) -> Vec<String> {
         let everybody: Vec<String> =
             self.indices().iter().map(|&at| format!("m{at}={}", self.peer_url(at))).collect();
@@ -426,7 +429,7 @@ impl Cluster {
         arguments
     }
 
-    /// The member that leads, once one does.
+    /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> usize {
         let begin = Instant::now();
         while begin.elapsed() < START_DEADLINE {
@@ -440,14 +443,14 @@ impl Cluster {
         panic!("no leader in {START_DEADLINE:?}");
     }
 
-    /// A client of one member only.
+    /// Returns a client pinned to one member.
     pub async fn client(&self, at: usize) -> Client {
         let endpoints = [self.members[at].client_port.url()];
         let client = Client::connect(endpoints, Some(self.client_options())).await;
         client.expect("the endpoint is a URL")
     }
 
-    /// What clients of this cluster must bring, besides a name and a password where they are asked.
+    /// Returns the connection options for this cluster, without user credentials.
     pub fn client_options(&self) -> ConnectOptions {
         match &self.setup.tls {
             Some(tls) => client_options().with_tls(tls.clone()),
@@ -466,13 +469,13 @@ impl Drop for Cluster {
             eprintln!("logs and data are kept in {}", self.setup.home.path().display());
             return;
         }
-        // Left to itself, the directory would say nothing if it could not go, and fill the disk.
+        // `TempDir` ignores removal errors, which would silently fill the disk.
         let home = self.setup.home.path();
         fs::remove_dir_all(home).unwrap_or_else(|error| panic!("{}: {error}", home.display()));
     }
 }
 
-/// A client of one endpoint. It connects when it is first used, and again whenever it must.
+/// Returns a client for one endpoint. It connects lazily and reconnects as needed.
 pub async fn client(endpoint: &str) -> Client {
     Client::connect([endpoint], Some(client_options())).await.expect("the endpoint is a URL")
 }
@@ -489,5 +492,5 @@ async fn leads(client: &mut Client) -> bool {
 }
 
 fn path_text(path: &Path) -> &str {
-    path.to_str().expect("temporary paths are text")
+    path.to_str().expect("temporary paths are UTF-8")
 }

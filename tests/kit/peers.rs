@@ -1,8 +1,8 @@
-//! The etcd that ours is compared with.
+//! Locates the etcd binary used for comparisons.
 
 use std::{env, fs, path::PathBuf};
 
-/// `ETCD`, or the one in the cache.
+/// Returns `$ETCD` if set, otherwise the cached etcd binary.
 pub fn etcd() -> Option<PathBuf> {
     let cached = || {
         let peers = PathBuf::from(env::var_os("HOME")?).join(".cache/orrery/peers");

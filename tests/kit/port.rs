@@ -1,14 +1,14 @@
-//! Ports that the system chooses, and that stay a test's own.
+//! OS-assigned ports that stay reserved for a test.
 
 use std::net::SocketAddr;
 
 use tokio::net::TcpSocket;
 
-/// A port of this machine that no other program is given while this lives.
+/// A loopback port that is reserved until this value is dropped.
 ///
-/// The socket is bound and never listens, so the server, which allows the reuse of addresses as
-/// every server does, can listen there, and while it is down nothing answers. A port that was only
-/// looked up and closed would sooner or later be given to some client while its member is down.
+/// The socket is bound but never listens. A server with `SO_REUSEADDR` can still listen on the
+/// port, and connections are refused while it is down. Without the reservation, the port could be
+/// assigned to a client socket while the member is down.
 pub struct Port {
     scheme: &'static str,
     pub address: SocketAddr,
@@ -16,7 +16,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// A free port on loopback, for URLs of this scheme.
+    /// Reserves a free loopback port for URLs with this scheme.
     pub fn reserve(scheme: &'static str) -> Port {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();

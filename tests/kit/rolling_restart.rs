@@ -1,4 +1,4 @@
-//! All members restarted one after the other, while clients that retry what was unavailable go on.
+//! Rolling restart of a cluster, under load from clients that retry on `Unavailable`.
 
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use crate::{
 
 const PACE: Duration = Duration::from_millis(2);
 
-/// Time of undisturbed load around each restart.
+/// Period of undisturbed load before and after each restart.
 const BETWEEN: Duration = Duration::from_secs(1);
 
-/// Stops and starts each member of a cluster that runs, under load; leadership moves at least once.
+/// Restarts each member in turn under load, so leadership moves at least once.
 ///
-/// # Errors A member does not start again.
+/// # Errors
+/// Fails if a member does not restart.
 pub async fn roll(cluster: &mut Cluster) -> Result<Told, String> {
     let connect = |it: String| Channel::from_shared(it).expect("a URL").connect_lazy();
     let load = Load::start(cluster.endpoints().into_iter().map(connect).collect(), PACE);

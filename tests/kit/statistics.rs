@@ -1,13 +1,13 @@
 //! Quantiles.
 
-/// The value below which that share of the values lies; sorts them. Zero of none.
+/// Sorts `values` and returns their `q` quantile, or 0 if there are none.
 pub fn quantile(values: &mut [f64], share: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     let last = values.len().saturating_sub(1) as f64;
     values.get((last * share).round() as usize).copied().unwrap_or_default()
 }
 
-/// Zero of none.
+/// Returns the median, or 0 if there are no values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     quantile(&mut values.into_iter().collect::<Vec<f64>>(), 0.5)
 }

@@ -1,4 +1,4 @@
-//! Clients that go on at a steady pace and repeat what was unavailable, and what they were told.
+//! A fixed-rate load generator that retries on `Unavailable` and records the outcomes.
 
 use std::{
     error::Error,
@@ -15,29 +15,29 @@ use tokio::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-/// How long one attempt may take: after that a member that went away silently is left.
+/// Timeout for one attempt, after which the client moves on from an unresponsive member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a request may stay unanswered, however often it is repeated, before it has failed.
+/// Total time allowed for a request, including retries.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Between two attempts, as long as clientv3 waits.
+/// Backoff between attempts, as in clientv3.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// What clients were told.
+/// Request outcomes as seen by the clients.
 #[derive(Debug, Default)]
 pub struct Told {
-    /// When each write was acknowledged.
+    /// The time at which each write was acknowledged.
     acknowledged: Vec<Instant>,
     pub requests: u64,
-    /// Attempts that were answered as unavailable, and made again elsewhere.
+    /// Attempts that were unavailable or timed out, and were retried on another member.
     pub repeated: u64,
-    /// Why requests failed in the end.
+    /// The final error of each failed request.
     pub failed: Vec<String>,
 }
 
 impl Told {
-    /// The longest time in which no write was acknowledged, whichever client asked.
+    /// Returns the longest interval without an acknowledged write, across all clients.
     pub fn longest_gap(&mut self) -> Duration {
         self.acknowledged.sort_unstable();
         let gaps = self.acknowledged.windows(2).map(|pair| pair[1] - pair[0]);
@@ -45,7 +45,7 @@ impl Told {
     }
 }
 
-/// Writes and linearizable reads at a steady pace, at one member after the other.
+/// Sends writes and linearizable reads at a fixed rate, round-robin over the members.
 pub struct Load {
     told: Arc<Mutex<Told>>,
     stop: watch::Sender<bool>,
@@ -53,7 +53,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// `pace` is the time between one request and the next: the finest gap that can be seen.
+    /// Starts the load. `period` is the time between requests, and so the smallest measurable gap.
     pub fn start(members: Vec<Channel>, pace: Duration) -> Load {
         let members: Vec<Client> = members.into_iter().map(Client::new).collect();
         let (told, stop) = (Arc::default(), watch::Sender::new(false));
@@ -61,10 +61,10 @@ impl Load {
         Load { told, stop, task }
     }
 
-    /// Waits for what is under way.
+    /// Stops the load and waits for in-flight requests.
     pub async fn finish(self) -> Told {
         self.stop.send_replace(true);
-        self.task.await.expect("no client panics");
+        self.task.await.expect("load task panicked");
         std::mem::take(&mut *lock(&self.told))
     }
 }
@@ -72,7 +72,7 @@ impl Load {
 type Client = KvClient<Channel>;
 
 fn lock(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().expect("nobody panics while it holds this lock")
+    told.lock().expect("lock poisoned")
 }
 
 async fn ask_steadily(
@@ -82,7 +82,7 @@ async fn ask_steadily(
     stop: watch::Receiver<bool>,
 ) {
     let mut ticks = interval(pace);
-    // What the machine could not begin in time must not come as a burst.
+    // Do not send missed ticks as a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut requests = JoinSet::new();
     for number in 0.. {
@@ -96,7 +96,7 @@ async fn ask_steadily(
     requests.join_all().await;
 }
 
-/// One request, repeated at the next member for as long as the answer is that it is unavailable.
+/// Sends one request, retrying on the next member while it is unavailable.
 async fn ask(members: Vec<Client>, number: usize, told: Arc<Mutex<Told>>) {
     let writes = !number.is_multiple_of(4);
     let begin = Instant::now();
@@ -114,7 +114,7 @@ async fn ask(members: Vec<Client>, number: usize, told: Arc<Mutex<Told>>) {
             }
             Ok(Err(status)) if is_unavailable(&status) => status.to_string(),
             Ok(Err(status)) => return fail(&told, status.to_string()),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
         if begin.elapsed() > REQUEST_DEADLINE {
             return fail(&told, why);
@@ -140,7 +140,7 @@ async fn attempt_once(client: &mut Client, number: usize, writes: bool) -> Resul
     }
 }
 
-/// Also when the connection broke, which this library does not always call by that name.
+/// Also matches transport errors, which tonic does not always report as `Unavailable`.
 fn is_unavailable(status: &Status) -> bool {
     let cause = status.source();
     let broke = cause.is_some_and(|cause| cause.is::<tonic::transport::Error>());

@@ -1,4 +1,4 @@
-//! Running the system's own tools: `ip`, `nft`, `mount` and the like.
+//! Runs system commands such as `ip`, `nft` and `mount`.
 
 use std::{
     io::Write,
@@ -7,22 +7,24 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// Runs a tool to its end and gives what it printed.
+/// Runs a command to completion and returns its stdout.
 ///
-/// # Errors It can't be started, or says that it failed; with its own words.
+/// # Errors
+/// Fails if the command cannot be started or exits with an error, which then includes its stderr.
 pub fn run(name: &str, arguments: &[&str]) -> Result<String> {
     fed(name, arguments, "")
 }
 
-/// As [`run`], with something on its standard input.
+/// Like [`run`], but writes `input` to the command's stdin.
 ///
-/// # Errors As [`run`].
+/// # Errors
+/// See [`run`].
 pub fn fed(name: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut command = Command::new(name);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| name.to_owned())?;
-    let mut stdin = child.stdin.take().context("the tool has no standard input")?;
-    // A tool that fails early closes it; its own words say more than the broken pipe.
+    let mut stdin = child.stdin.take().context("stdin is not piped")?;
+    // A command that fails early closes stdin. Its stderr is more useful than the broken pipe.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child.wait_with_output().with_context(|| name.to_owned())?;
@@ -33,7 +35,7 @@ pub fn fed(name: &str, arguments: &[&str], input: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The commit that is tested: the checkout's, unless the variable `COMMIT` names another.
+/// Returns the commit under test: `$COMMIT` if set, otherwise `HEAD`.
 pub fn commit() -> String {
     let named = std::env::var("COMMIT").or_else(|_| run("git", &["rev-parse", "--short", "HEAD"]));
     named.map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())

@@ -1,5 +1,5 @@
-//! Authentication on real members: what must be true of several of them, of their files and their
-//! logs. What each request is answered stands in `tests/conformance/auth*.txt`.
+//! Authentication tests that need multiple members, or inspect files and logs. Responses to
+//! individual requests are covered by `tests/conformance/auth*.txt`.
 
 use std::{
     fs,
@@ -52,7 +52,7 @@ async fn get(kv: &mut KvClient<Channel>, token: &str, serializable: bool) -> Res
     Ok(kv.range(with_token(range, token)).await?.into_inner().kvs.len())
 }
 
-/// All files below a directory.
+/// Returns the contents of all files under `dir`.
 fn files(dir: &Path) -> Vec<Vec<u8>> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries
@@ -75,7 +75,7 @@ async fn a_token_of_one_member_is_good_at_all_of_them() {
     for _ in 0..20 {
         let token = come_in(&mut auth, PASSWORD).await.unwrap();
         for kv in &mut clients {
-            // At once, without a linearizable read that would make the member catch up.
+            // Read serializably first: a linearizable read would make the member catch up.
             assert_eq!(get(kv, &token, true).await.unwrap(), 0);
             kv.put(with_token(put("other", 0), &token)).await.unwrap();
         }
@@ -88,8 +88,8 @@ async fn a_token_of_one_member_is_good_at_all_of_them() {
     }
 }
 
-/// CVE-2021-28235: the password of whoever came in could be seen where requests are shown. Here
-/// passwords and tokens stand in no log, not even at the lowest level, and in no file.
+/// CVE-2021-28235: etcd exposed login passwords in its request traces. Passwords and tokens must
+/// not appear in any data file or log, even at debug level.
 #[tokio::test]
 async fn passwords_and_tokens_are_written_nowhere() {
     let mut setup = Setup::new(1);
@@ -119,10 +119,10 @@ async fn passwords_and_tokens_are_written_nowhere() {
             assert!(!has(secret), "{secret}");
         }
     }
-    assert!(root_is_there, "the files are not looked at");
+    assert!(root_is_there, "the scan did not even find the user name");
 }
 
-/// Nobody asks for the revocation of a lease that runs out, and so nobody's permissions count.
+/// Lease expiry is not a user's request, so no permission check applies to it.
 #[tokio::test]
 async fn leases_run_out_while_authentication_is_on_and_tokens_end_with_the_process() {
     let mut cluster = Setup::new(1).start().await;
@@ -135,7 +135,7 @@ async fn leases_run_out_while_authentication_is_on_and_tokens_end_with_the_proce
     let token = come_in(&mut auth, PASSWORD).await.unwrap();
     let begin = Instant::now();
     while get(&mut kv, &token, false).await.unwrap() > 0 {
-        assert!(begin.elapsed() < Duration::from_secs(30), "the lease does not run out");
+        assert!(begin.elapsed() < Duration::from_secs(30), "lease did not expire");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop(0).await;

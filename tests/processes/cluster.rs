@@ -1,7 +1,8 @@
-//! Real processes on loopback: members killed, stopped and cut off from power while clients write.
+//! Fault tests with real processes on loopback: members are killed, paused and lose power while
+//! clients write.
 //!
-//! `ORRERY_BIN` names the server under test; a real etcd passes the same tests, which is how they
-//! prove themselves. `ORRERY_FAULT_ROUNDS` says how often each fault is repeated.
+//! `ORRERY_BIN` selects the server under test. etcd passes the same tests, which validates them.
+//! `ORRERY_FAULT_ROUNDS` sets how often each fault is repeated.
 
 mod address_change;
 mod big_restart;

@@ -1,5 +1,4 @@
-//! The binary as people and scripts meet it: what it prints, what it refuses, what it leaves
-//! behind.
+//! End-to-end tests of the command line: output, errors, signals and files created.
 
 mod golden;
 mod invalid_input;
@@ -20,7 +19,7 @@ use nix::{
 };
 use tempfile::TempDir;
 
-/// The binary in an empty directory, without variables of etcd's.
+/// Returns a command that runs the binary in `dir`, without `ETCD_*` environment variables.
 fn orrery(dir: &Path) -> Command {
     let mut command = Command::new(testkit::orrery());
     command.current_dir(dir).stdin(Stdio::null());
@@ -36,7 +35,7 @@ fn run(dir: &Path, arguments: &[&str]) -> Output {
     orrery(dir).args(arguments).output().unwrap()
 }
 
-/// Ports chosen by the system, so that nothing collides.
+/// Flags for OS-assigned ports, so that tests do not collide.
 const ANYWHERE: [&str; 6] = [
     "--listen-client-urls",
     "http://127.0.0.1:0",
@@ -75,7 +74,7 @@ impl Member {
                 return seen;
             }
         }
-        panic!("no line says {message:?}: {seen:?}");
+        panic!("{message:?} was not logged: {seen:?}");
     }
 
     fn signal(&self, signal: Signal) {
@@ -146,7 +145,7 @@ fn a_member_takes_its_directory_and_stops_when_asked() {
         assert_eq!(second.status.code(), Some(1));
         member.wait_for("ready to serve client requests");
         let segments = std::fs::read_dir(dir.path().join("elsewhere")).unwrap().count();
-        assert!(segments > 1, "the log is there");
+        assert!(segments > 1, "no log segments in --wal-dir");
 
         member.signal(signal);
         assert_eq!(member.child.wait().unwrap().code(), Some(0), "{signal}");
@@ -154,7 +153,7 @@ fn a_member_takes_its_directory_and_stops_when_asked() {
     }
 }
 
-/// From the start to the stop, with a request between.
+/// Checks every log line from startup to shutdown.
 #[test]
 fn a_clean_run_has_no_line_at_error_level_and_each_line_has_zaps_form() {
     let dir = TempDir::new().unwrap();
@@ -211,7 +210,7 @@ fn slow_requests_are_told_without_their_values() {
     assert!(put["remote"].as_str().unwrap().starts_with("127.0.0.1:"), "{put}");
     let seen = member.wait_for("request stats");
     let is_read = |line: &&serde_json::Value| line["prefix"] == "read-only range ";
-    let read = seen.iter().find(is_read).expect("the read is told as well");
+    let read = seen.iter().find(is_read).expect("slow read was not logged");
     assert_eq!(read["msg"], "apply request took too long");
     assert_eq!(read["request"], r#"key:"k" "#);
     assert_eq!(read["expected-duration"], "1ns");
@@ -231,7 +230,7 @@ fn a_member_may_open_as_many_files_as_the_system_lets_it() {
     assert!(now == most && now != "256", "{files}");
 }
 
-/// What systemd hears of a service with `Type=notify`.
+/// Covers systemd services with `Type=notify`.
 #[test]
 fn systemd_is_told_when_the_member_serves_and_when_it_stops() {
     let dir = TempDir::new().unwrap();
@@ -251,7 +250,7 @@ fn systemd_is_told_when_the_member_serves_and_when_it_stops() {
     assert!(child.wait().unwrap().success());
 }
 
-/// Images and pods call it by that name.
+/// Container images and pods invoke the binary as `etcd`.
 #[test]
 fn the_program_is_the_server_under_etcds_name_too() {
     let dir = TempDir::new().unwrap();
@@ -280,7 +279,7 @@ fn dangerous_flags_work_and_are_loudly_warned_of() {
     }
 }
 
-/// The body of a page of the member that listens for clients at this URL.
+/// Returns the body of an HTTP GET to the member at `url`.
 fn page(url: &str, path: &str) -> String {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
@@ -295,7 +294,7 @@ async fn the_cluster_version_is_decided_told_and_goes_back_by_one() {
     let dir = TempDir::new().unwrap();
     let mut member = Member::start(dir.path(), &[]);
     let mut seen = member.wait_for("updated storage version");
-    // Deciding on it may take less time than opening the ports.
+    // The version may be set before the listeners open.
     if !seen.iter().any(|line| line["msg"] == "listening for clients") {
         seen.extend(member.wait_for("listening for clients"));
     }
@@ -332,7 +331,7 @@ async fn the_cluster_version_is_decided_told_and_goes_back_by_one() {
     assert_eq!(back.last().unwrap()["new-storage-version"], "3.7.0");
 }
 
-/// A member that stops while its store is still being closed must not trip over the process's end.
+/// Process exit must not race with closing the store.
 #[test]
 fn stopping_right_after_the_start_is_orderly() {
     start_and_stop(5);
@@ -344,7 +343,7 @@ fn stopping_right_after_the_start_is_always_orderly() {
     start_and_stop(50);
 }
 
-/// So many times in each of eight threads.
+/// Starts and stops a member `times` times in each of 8 threads.
 fn start_and_stop(times: usize) {
     let rounds = || {
         for _ in 0..times {

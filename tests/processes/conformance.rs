@@ -1,9 +1,9 @@
-//! What clients are told, request by request: scripts that run against the state machine, servers
-//! of ours and a real etcd. See `tests/conformance/README.md`.
+//! Conformance tests: request and response scripts that run against the state machine, Orrery
+//! servers and etcd. See `tests/conformance/README.md`.
 //!
-//! `ETCD` names the etcd; without it the one that `make peers` builds is taken.
-//! `ORRERY_CONFORMANCE` names scripts, and `ORRERY_CONFORMANCE_RECORD` those that etcd's answers
-//! are written into.
+//! `ETCD` selects the etcd binary, by default the one from `make peers`. `ORRERY_CONFORMANCE`
+//! selects the scripts to run, and `ORRERY_CONFORMANCE_RECORD` those to update with etcd's
+//! responses.
 
 mod auth;
 mod differential;
@@ -48,14 +48,15 @@ async fn a_server_answers_as_the_scripts_say() {
 async fn a_follower_answers_as_the_scripts_say() {
     let setup = || {
         let mut setup = Setup::new(3);
-        // The shortest lease follows from it, and the measured one from how busy the machine is.
+        // Pin the timeout: it determines the minimum lease TTL, and auto-tuning depends on machine
+        // load.
         setup.flags.push("--election-timeout=1000".to_owned());
         setup
     };
     on_servers(setup).await.check("a follower of three");
 }
 
-/// `ORRERY_CONFORMANCE_SEED` lets other things happen.
+/// `ORRERY_CONFORMANCE_SEED` selects a different fault schedule.
 #[tokio::test]
 #[ignore = "long"]
 async fn what_happens_to_the_cluster_meanwhile_changes_no_answer() {
@@ -71,16 +72,16 @@ async fn what_happens_to_the_cluster_meanwhile_changes_no_answer() {
     }
     let (done, snapshots) = (&turmoil.done, turmoil.snapshots());
     outcome.check(&format!(
-        "three members in turmoil from seed {seed}, {done:?}, {snapshots} snapshots installed"
+        "3 members with faults from seed {seed}, {done:?}, {snapshots} snapshots installed"
     ));
-    assert!(snapshots > 0 && done.restarts > 0 && done.leader_changes > 0, "nothing happened");
+    assert!(snapshots > 0 && done.restarts > 0 && done.leader_changes > 0, "too few faults");
 }
 
 #[tokio::test]
 #[ignore = "long"]
 async fn etcd_answers_as_the_scripts_say() {
     let Some(binary) = etcd() else {
-        return announce("SKIPPED conformance of etcd: there is none (ETCD, or make peers)");
+        return announce("SKIPPED etcd conformance: no etcd (set ETCD, or run make peers)");
     };
     let setup = || {
         let mut setup = Setup::new(1);
@@ -93,11 +94,11 @@ async fn etcd_answers_as_the_scripts_say() {
     on_servers(setup).await.check("etcd");
 }
 
-/// `ORRERY_FUZZ_SECONDS` makes it longer, and `ORRERY_FUZZ_SEED` begins elsewhere.
+/// `ORRERY_FUZZ_SECONDS` sets the duration, and `ORRERY_FUZZ_SEED` the first seed.
 #[tokio::test]
 async fn random_programs_are_answered_as_by_etcd() {
     let Some(etcd) = etcd() else {
-        return announce("SKIPPED random programs: there is no etcd (ETCD, or make peers)");
+        return announce("SKIPPED random programs: no etcd (set ETCD, or run make peers)");
     };
     let number = |name: &str, or: u64| {
         let given = env::var(name).ok().filter(|text| !text.is_empty());
@@ -108,7 +109,7 @@ async fn random_programs_are_answered_as_by_etcd() {
     differential::Search { etcd, first_seed, time }.run().await;
 }
 
-/// A cluster and a connection to the member that is asked: one that does not lead, if it can be.
+/// A cluster and a connection to the member under test, which is a follower if there is one.
 struct Asked {
     _cluster: Cluster,
     server: Server,
@@ -127,11 +128,12 @@ impl Asked {
     }
 }
 
-/// Clusters that share the scripts: most of their time they wait whether something else comes.
+/// Number of clusters that run scripts in parallel. They mostly wait to confirm that no further
+/// response arrives.
 const LANES: usize = 6;
 
-/// All scripts, each on one cluster of a few, and each case that needs a fresh store on one of its
-/// own.
+/// Runs all scripts, sharded over `SHARDS` clusters. A case that needs a fresh store gets its own
+/// cluster.
 async fn on_servers(setup: impl Fn() -> Setup) -> Outcome {
     let (scripts, setup) = (run::scripts(), &setup);
     let lane = |first| scripts.iter().skip(first).step_by(LANES);
@@ -156,7 +158,7 @@ async fn on_lane(scripts: impl Iterator<Item = &Script>, setup: &impl Fn() -> Se
     outcome
 }
 
-/// Writes what a server answers into the scripts of these names.
+/// Records a server's responses into the named scripts.
 async fn record(setup: impl Fn() -> Setup, names: &str) {
     let mut shared = Asked::start(setup()).await;
     let wanted = |script: &Script| {
@@ -176,6 +178,6 @@ async fn record(setup: impl Fn() -> Setup, names: &str) {
             }
         }
         fs::write(run::folder().join(&script.name), script.with_answers(&answers)).unwrap();
-        announce(&format!("recorded {} answers in {}", answers.len(), script.name));
+        announce(&format!("recorded {} responses in {}", answers.len(), script.name));
     }
 }

@@ -1,6 +1,5 @@
-//! Levels of consistency on real members: what metadata and defaults make of a request, what the
-//! answer tells, and what a member without a quorum still serves. That the promises hold under
-//! faults is the simulation's business.
+//! Tests of read consistency levels: request metadata, defaults, response metadata, and reads
+//! without a quorum. The simulation tests check the guarantees under faults.
 
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ async fn kv(cluster: &Cluster, at: usize) -> KvClient<Channel> {
     KvClient::new(channel(cluster, at).await)
 }
 
-/// `says`: metadata as `name: value`, with commas between.
+/// Wraps `message` in a request. `headers` is a comma-separated list of `name: value` metadata.
 fn with<T>(message: T, says: &str) -> Request<T> {
     let mut request = Request::new(message);
     for (name, value) in says.split(", ").filter_map(|header| header.split_once(": ")) {
@@ -94,7 +93,7 @@ async fn a_request_says_how_fresh_its_answer_has_to_be_and_is_told_how_fresh_it_
             let staleness: u64 = told(metadata, "x-staleness-ms").unwrap().parse().unwrap();
             let most = if says.contains("strong") || says.contains("committed") { 0 } else { 5000 };
             assert!(staleness <= most, "{says}: {staleness}");
-            // What it was told is what it may say next.
+            // The returned session token is valid for the next request.
             let mut session = with(get(), "x-consistency: session");
             session.metadata_mut().insert("x-ms-session-token", token.parse().unwrap());
             assert_eq!(kv.range(session).await.unwrap().into_inner().kvs.len(), 1);
@@ -129,8 +128,8 @@ async fn what_makes_no_sense_is_refused_and_what_is_no_read_does_not_look_at_it(
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         kv.put(with(put, says)).await.unwrap();
     }
-    // A revision that nobody has seen: the client hears why before it gives up, unless the machine
-    // is busy just then.
+    // For a future revision, the server's error arrives before the client's deadline. Retry in case
+    // the machine is busy.
     let mut answer = None;
     for _ in 0..3 {
         let mut future = with(get(), &format!("x-min-revision: {}", revision + 1000));
@@ -192,11 +191,11 @@ async fn a_listener_with_a_weaker_default_weakens_what_says_nothing_and_caps_the
     }
     let committed = kv.range(with(get(), "x-consistency: latest-committed")).await.unwrap();
     assert_eq!(told(committed.metadata(), "x-staleness-ms"), Some("0"));
-    // A lock is a lock.
+    // Locks ignore the consistency level.
     let mut locks = LockClient::new(channel(&cluster, 0).await);
     let lock = LockRequest { name: "l".into(), lease: 0 };
     locks.lock(with(lock, "x-consistency: eventual")).await.unwrap();
-    // The gateway comes in by the same listener.
+    // The gateway uses the same listener, and so the same cap.
     let request = http::Request {
         method: "POST",
         path: "/v3/kv/range",
@@ -255,7 +254,7 @@ async fn a_member_without_a_quorum_serves_what_its_level_allows() {
         "x-max-staleness-ms: 60000",
         &format!("x-min-revision: {revision}"),
     ] {
-        // Nobody else could answer.
+        // The other members are paused, so this read is served locally.
         let answer = kv.range(with(get(), says)).await.unwrap();
         let staleness: u64 = told(answer.metadata(), "x-staleness-ms").unwrap().parse().unwrap();
         assert!((2000..60_000).contains(&staleness), "{says}: {staleness}");

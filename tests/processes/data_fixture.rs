@@ -1,7 +1,7 @@
-//! A data directory that an earlier build has written opens in this one, with all that it holds;
-//! one of a later format is refused, on disk and between members.
+//! Format compatibility: a data directory from an older build opens with all its contents, and a
+//! newer format is rejected both on disk and in the peer handshake.
 //!
-//! `tests/fixtures/data/README.md` says how a new one is made.
+//! `tests/fixtures/data/README.md` explains how to create a fixture.
 
 use std::{
     fmt::Write as _,
@@ -20,21 +20,21 @@ use etcd_client::{
 use members::{Cluster, Setup};
 use testkit::members;
 
-/// The format that this build writes, but for witnesses. A change of it comes with a fixture of the
-/// old one.
+/// The format that this build writes, except on witnesses. Changing it requires a fixture of the
+/// old format.
 const FORMAT: u32 = 1;
 
-/// Names in the fixture; the password is nobody's.
+/// The fixture's credentials. The password is not a real secret.
 const USER: (&str, &str) = ("root", "fixture");
 
-/// Some thirty years: it does not run out while the fixture is of use.
+/// About 30 years, so that the fixture's leases do not expire.
 const LONG: i64 = 1_000_000_000;
 
-/// The revision up to which the fixture is compacted.
+/// The fixture's compact revision.
 const FLOOR: i64 = 12;
 
 fn fixture(extension: &str) -> PathBuf {
-    // For tar, too, which works elsewhere.
+    // Absolute, because tar changes directory.
     absolute(format!("tests/fixtures/data/format-{FORMAT}.{extension}")).unwrap()
 }
 
@@ -47,14 +47,14 @@ fn tar(arguments: &[&str], dir: &Path, archive: &Path) {
     assert!(command.status().unwrap().success(), "tar {arguments:?}");
 }
 
-/// A member that may be started with data that another run left.
+/// Returns a one-member setup with a fixed cluster token, so that it can use data from another run.
 fn one_member() -> Setup {
     let mut setup = Setup::new(1);
     setup.flags.push("--initial-cluster-token=fixture".to_owned());
     setup
 }
 
-/// One member whose data directory is the fixture's.
+/// Returns a one-member setup with the fixture extracted into its data directory.
 fn unpacked() -> Setup {
     let setup = one_member();
     fs::create_dir(&setup.data_dirs[0]).unwrap();
@@ -67,7 +67,7 @@ async fn as_root(cluster: &Cluster) -> Client {
     Client::connect(cluster.endpoints(), Some(options)).await.unwrap()
 }
 
-/// Everything that can be asked of the member, but for what starts and clocks decide.
+/// Dumps all client-visible state, except values that depend on restarts or clocks.
 async fn told(client: &mut Client) -> Result<String, Error> {
     let mut out = String::new();
     let everything = || GetOptions::new().with_all_keys();
@@ -113,14 +113,14 @@ async fn told(client: &mut Client) -> Result<String, Error> {
     Ok(out)
 }
 
-/// Raises the member's alarm or takes it away.
+/// Activates or deactivates the member's NOSPACE alarm.
 async fn no_space(client: &mut Client, action: AlarmAction) {
     let mut of_member = AlarmOptions::new();
     of_member.with_member(client.status().await.unwrap().header().unwrap().member_id());
     client.alarm(action, AlarmType::Nospace, Some(of_member)).await.unwrap();
 }
 
-/// What the fixture holds: of everything some, and some of it gone again.
+/// Writes the fixture's contents: some of every kind of state, partly deleted again.
 async fn fill(cluster: &mut Cluster) {
     let mut client = cluster.client(0).await;
     for number in 0..3 {
@@ -134,7 +134,7 @@ async fn fill(cluster: &mut Cluster) {
     client.lease_grant(LONG, Some(leased().with_id(7))).await.unwrap();
     client.lease_grant(LONG, Some(leased().with_id(8))).await.unwrap();
     client.put("leased", "7", Some(PutOptions::new().with_lease(7))).await.unwrap();
-    // On disk in the store from here on; what follows is in the log alone.
+    // The restart flushes the store. Later writes exist only in the Raft log.
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
 
@@ -161,12 +161,12 @@ async fn make() {
     fill(&mut cluster).await;
     let mut root = as_root(&cluster).await;
     let holds = told(&mut root).await.unwrap();
-    // As after a crash: the log has what the store has not.
+    // Simulate a crash, so that the log has entries that the store lacks.
     cluster.kill(&[0]);
     let sparse =
         ["--create", "--gzip", "--sparse", "--hole-detection=raw", "--owner=0", "--group=0"];
     let mut arguments = sparse.to_vec();
-    // Space that is held for a full disk, a lock, and what RocksDB told of itself.
+    // Exclude the disk reserve, the lock file and RocksDB's info logs.
     arguments.extend(["--exclude=./reserve", "--exclude=./lock", "--exclude=LOG*"]);
     tar(&arguments, cluster.data_dir(0), &fixture("tar.gz"));
     fs::write(fixture("txt"), holds).unwrap();
@@ -178,7 +178,7 @@ async fn a_directory_of_an_earlier_build_opens_with_all_that_it_holds() {
     let expected = fs::read_to_string(fixture("txt")).unwrap();
     assert_eq!(told(&mut as_root(&cluster).await).await.unwrap(), expected);
 
-    // Its alarm holds, its history can be watched, and it goes on.
+    // The alarm is still active, the history can be watched, and new writes persist.
     let mut root = as_root(&cluster).await;
     let full = root.put("new", "", None).await.unwrap_err().to_string();
     assert!(full.contains("etcdserver: mvcc: database space exceeded"), "{full}");
@@ -214,7 +214,7 @@ async fn a_store_is_converted_and_converted_back_with_all_that_it_holds() {
     }
 }
 
-/// The first segment of the log.
+/// Returns the path of the first log segment.
 fn segment(data_dir: &Path) -> PathBuf {
     let files = fs::read_dir(data_dir.join("log")).unwrap();
     let mut segments: Vec<PathBuf> = files
@@ -225,7 +225,7 @@ fn segment(data_dir: &Path) -> PathBuf {
     segments.remove(0)
 }
 
-/// Where a segment's header has the format, behind its magic bytes.
+/// Position of the format version in a segment header, after the magic bytes.
 const FORMAT_AT: std::ops::Range<usize> = 8..12;
 
 #[test]
@@ -264,7 +264,7 @@ async fn a_directory_of_a_later_format_is_refused() {
     assert!(later.contains("format 2"), "{later}");
 }
 
-/// Only what every format has in common is good in this hello: magic, format, length, checksum.
+/// The handshake has only the fields common to all formats: magic, format, length and checksum.
 #[tokio::test]
 async fn a_member_with_a_later_format_of_connections_is_told_so() {
     let cluster = Setup::new(1).start().await;
@@ -277,7 +277,7 @@ async fn a_member_with_a_later_format_of_connections_is_told_so() {
     hello.extend(crc32c::crc32c(&hello).to_le_bytes());
     peer.write_all(&hello).unwrap();
     let mut answer = Vec::new();
-    // It may as well be a reset: the member has nothing more to say.
+    // The member may close the connection with a reset.
     let _ = peer.read_to_end(&mut answer);
     let own = [&b"\0orrery\n"[..], &base::types::Format::NEWEST.0.to_le_bytes()].concat();
     assert!(answer.starts_with(&own), "{answer:?}");

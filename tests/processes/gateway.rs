@@ -1,8 +1,8 @@
-//! The JSON gateway and the pages beside it, request by request: what etcd answered, ours must.
+//! Golden tests of the JSON gateway and the other HTTP endpoints against etcd's responses.
 //!
-//! `tests/golden/gateway.txt` holds the requests and etcd's answers. `ETCD` names an etcd that is
-//! asked them, too; without it the one that `make peers` builds is taken.
-//! `ORRERY_GATEWAY_RECORD=1` writes etcd's answers into the file.
+//! `tests/golden/gateway.txt` holds the requests and responses. They are also checked against the
+//! etcd binary in `ETCD`, by default the one from `make peers`. `ORRERY_GATEWAY_RECORD=1` records
+//! etcd's responses into the file.
 
 mod authority;
 mod pages;
@@ -28,7 +28,7 @@ async fn every_request_is_answered_as_by_etcd() {
 #[tokio::test]
 async fn the_samples_are_etcds() {
     let Some(etcd) = etcd() else {
-        return announce("SKIPPED the gateway's samples on etcd: there is none (ETCD, make peers)");
+        return announce("SKIPPED gateway samples on etcd: no etcd (set ETCD, or run make peers)");
     };
     let mut setup = Setup::new(1);
     setup.binary = etcd;
@@ -42,12 +42,12 @@ async fn the_samples_are_etcds() {
     assert!(differing.is_empty(), "{}", differing.join("\n"));
 }
 
-/// The server under test, and an etcd if there is one, each with these flags.
+/// Starts the server under test, and etcd if available, with these flags.
 async fn each(flags: &[&str]) -> Vec<Cluster> {
     let mut clusters = vec![one_of_ours(flags).await];
     match etcd() {
         Some(binary) => clusters.push(start(binary, flags).await),
-        None => announce("SKIPPED pages and WebSockets of etcd: there is none (ETCD, make peers)"),
+        None => announce("SKIPPED HTTP tests on etcd: no etcd (set ETCD, or run make peers)"),
     }
     clusters
 }

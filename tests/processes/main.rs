@@ -1,4 +1,4 @@
-//! Real processes on loopback, as clients, people and scripts meet them.
+//! Integration tests that run real server processes on loopback.
 
 mod auth;
 mod cluster;

@@ -1,4 +1,4 @@
-//! What `/metrics` shows, name by name, beside what etcd shows, and that the numbers are true.
+//! Compares `/metrics` with etcd's, family by family, and checks the values.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,15 +11,15 @@ use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, MemberAddOptions, 
 use members::{Cluster, Setup};
 use testkit::{http, machine::announce, members, peers};
 
-/// What etcd shows and this server does not, with the reason.
+/// etcd metrics that Orrery does not export, with the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("etcd_server_go_version", "this server is not written in Go"),
-    ("etcd_debugging_mvcc_keys_total", "to count them takes as long as there are keys"),
-    ("etcd_debugging_store_reads_total", "of etcd's first store, which does not exist here"),
-    ("etcd_debugging_store_writes_total", "of etcd's first store, which does not exist here"),
+    ("etcd_debugging_mvcc_keys_total", "counting keys requires a full scan"),
+    ("etcd_debugging_store_reads_total", "belongs to etcd's v2 store"),
+    ("etcd_debugging_store_writes_total", "belongs to etcd's v2 store"),
 ];
 
-/// Appear when it happens, which is not made to happen here.
+/// Metrics that appear only after events that this test does not trigger.
 const UNSEEN: &[&str] = &[
     "etcd_network_server_stream_failures_total",
     "etcd_network_snapshot_receive_failures",
@@ -32,12 +32,12 @@ const UNSEEN: &[&str] = &[
     "etcd_network_snapshot_send_total_duration_seconds",
 ];
 
-/// A page of metrics, read.
+/// A parsed `/metrics` response.
 #[derive(Default)]
 struct Page {
-    /// By family.
+    /// Keyed by family name.
     families: BTreeMap<String, Family>,
-    /// By name with labels.
+    /// Keyed by series: name and sorted labels.
     samples: BTreeMap<String, f64>,
 }
 
@@ -45,7 +45,7 @@ struct Page {
 struct Family {
     kind: String,
     labels: BTreeSet<String>,
-    /// In their order.
+    /// Histogram bucket bounds, in order.
     bounds: Vec<String>,
 }
 
@@ -86,11 +86,11 @@ impl Page {
     }
 
     fn value(&self, series: &str) -> f64 {
-        *self.samples.get(&sorted(series)).unwrap_or_else(|| panic!("{series} is not there"))
+        *self.samples.get(&sorted(series)).unwrap_or_else(|| panic!("{series} is missing"))
     }
 }
 
-/// With its labels in order.
+/// Returns `series` with its labels sorted.
 fn sorted(series: &str) -> String {
     let Some((name, labels)) = series.split_once('{') else { return series.to_owned() };
     let mut labels: Vec<&str> =
@@ -100,7 +100,7 @@ fn sorted(series: &str) -> String {
 }
 
 impl Family {
-    /// As a line of the golden list has it.
+    /// Formats the family as a line of the golden file.
     fn line(&self, name: &str) -> String {
         let mut line = format!("{name} {}", self.kind);
         if !self.labels.is_empty() {
@@ -135,7 +135,7 @@ async fn pages(cluster: &Cluster) -> Vec<Page> {
     pages
 }
 
-/// What three members show together after some traffic.
+/// Returns the union of the families that 3 members export after some traffic.
 async fn families_of(binary: PathBuf) -> BTreeMap<String, Family> {
     let mut setup = Setup::new(3);
     setup.binary = binary;
@@ -162,12 +162,12 @@ async fn families_of(binary: PathBuf) -> BTreeMap<String, Family> {
     families
 }
 
-/// What has no series before it happens.
+/// Triggers rare events whose series appear only on first use.
 async fn seldom(cluster: &Cluster) {
     let mut client = cluster.client(0).await;
     client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await.unwrap();
     let learner = MemberAddOptions::new().with_is_learner();
-    // Refused until the members have known each other for a while.
+    // Rejected until the members have been connected for a while.
     let added = loop {
         let urls = ["http://127.0.0.1:1"];
         match client.member_add(urls, Some(learner.clone())).await {
@@ -179,7 +179,7 @@ async fn seldom(cluster: &Cluster) {
     assert!(client.member_promote(learner).await.is_err());
 }
 
-/// A little of everything, so that what appears with its first use is there.
+/// Exercises every API once, so that lazily created series exist.
 async fn traffic(cluster: &Cluster, member: usize) {
     let mut client = cluster.client(member).await;
     for key in 0..10 {
@@ -214,15 +214,15 @@ async fn every_metric_of_etcd_is_there_by_its_name_type_labels_and_buckets() {
         let name = line.split(' ').next().unwrap();
         let excepted = EXCEPTIONS.iter().any(|(excepted, _)| *excepted == name);
         match ours.remove(name) {
-            Some(_) if excepted => problems.push(format!("{name} is there, no exception")),
+            Some(_) if excepted => problems.push(format!("{name}: stale exception")),
             Some(family) if family.line(name) == line => {}
-            // Nothing has happened that it counts, so its labels do not show.
+            // The family has no series yet, so its labels are not visible.
             Some(family) if family.labels.is_empty() && line.contains('{') => {
                 if !line.starts_with(&family.line(name)) {
-                    problems.push(format!("etcd: {line}, here: {}", family.line(name)));
+                    problems.push(format!("etcd: {line}, ours: {}", family.line(name)));
                 }
             }
-            Some(family) => problems.push(format!("etcd: {line}, here: {}", family.line(name))),
+            Some(family) => problems.push(format!("etcd: {line}, ours: {}", family.line(name))),
             None if excepted || UNSEEN.contains(&name) => {}
             None => problems.push(format!("missing: {line}")),
         }
@@ -235,7 +235,7 @@ async fn every_metric_of_etcd_is_there_by_its_name_type_labels_and_buckets() {
 #[tokio::test]
 async fn the_list_is_etcds() {
     let Some(etcd) = peers::etcd() else {
-        return announce("SKIPPED the list of metrics on etcd: there is none (make peers)");
+        return announce("SKIPPED etcd metric list: no etcd (run make peers)");
     };
     let golden = include_str!("../golden/metrics.txt");
     let golden: BTreeMap<&str, &str> = golden
@@ -250,20 +250,20 @@ async fn the_list_is_etcds() {
         match golden.get(name.as_str()) {
             _ if is_of_the_runtime => {}
             Some(known) if known.starts_with(&line) => {}
-            known => problems.push(format!("etcd: {line}, here: {known:?}")),
+            known => problems.push(format!("etcd: {line}, golden: {known:?}")),
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
-/// What the traffic adds to a single member's numbers.
+/// The expected increase of each series after `traffic` on a single member.
 const COUNTED: &[(&str, f64)] = &[
     ("etcd_mvcc_put_total", 13.0),
     ("etcd_mvcc_delete_total", 1.0),
     ("etcd_mvcc_txn_total", 1.0),
     ("etcd_debugging_lease_granted_total", 1.0),
     ("etcd_debugging_lease_revoked_total", 1.0),
-    // One of them when the stream was opened.
+    // Includes the renewal sent when the stream is opened.
     ("etcd_debugging_lease_renewed_total", 2.0),
     ("etcd_debugging_lease_ttl_total_sum", 100.0),
     ("etcd_debugging_mvcc_events_total", 1.0),
@@ -280,7 +280,7 @@ const COUNTED: &[(&str, f64)] = &[
     ),
 ];
 
-/// etcd counts comparisons of transactions as ranges, too.
+/// Checked on Orrery only, because etcd also counts transaction compares as ranges.
 const COUNTED_HERE: &[(&str, f64)] = &[("etcd_mvcc_range_total", 2.0)];
 
 #[tokio::test]
@@ -291,7 +291,7 @@ async fn the_numbers_are_those_of_what_happened() {
         assert_eq!(more(series), *expected, "{series}");
     }
     let syncs = more("etcd_disk_wal_fsync_duration_seconds_count");
-    assert!((10.0..1000.0).contains(&syncs), "{syncs} syncs of 15 entries, one after the other");
+    assert!((10.0..1000.0).contains(&syncs), "{syncs} fsyncs for 15 sequential entries");
     assert!(more("etcd_disk_wal_write_bytes_total") > 500.0);
     assert!(more("etcd_disk_backend_commit_duration_seconds_count") >= 10.0);
     assert!(after.value("etcd_debugging_mvcc_db_compaction_keys_total") >= 0.0);
@@ -304,7 +304,7 @@ async fn the_numbers_are_those_of_what_happened() {
 #[tokio::test]
 async fn the_numbers_are_etcds() {
     let Some(etcd) = peers::etcd() else {
-        return announce("SKIPPED the numbers of etcd: there is none (make peers)");
+        return announce("SKIPPED etcd metric values: no etcd (run make peers)");
     };
     let mut setup = Setup::new(1);
     setup.binary = etcd;
@@ -330,7 +330,7 @@ async fn members_are_counted_with_what_goes_between_them() {
     traffic(&cluster, 0).await;
     for member in cluster.indices() {
         let address = cluster.client_address(member);
-        // Those who have nothing else to say to each other ask for a sign of life now and then.
+        // Idle peers probe each other only periodically.
         let page = loop {
             let page = Page::read(&scrape(address).await);
             if count(&page, "etcd_network_peer_round_trip_time_seconds_count{") == 2 {
@@ -346,7 +346,7 @@ async fn members_are_counted_with_what_goes_between_them() {
     }
 }
 
-/// Series of a name that are more than zero.
+/// Counts the series with this prefix that have a positive value.
 fn count(page: &Page, name: &str) -> usize {
     let samples = page.samples.iter();
     samples.filter(|(series, value)| series.starts_with(name) && **value > 0.0).count()
@@ -362,7 +362,7 @@ async fn openmetrics_shows_the_same_names() {
         body: "",
         lines: usize::MAX,
     };
-    // The version is written when the member serves already.
+    // The cluster version is set only after the member starts serving.
     let answer = loop {
         let answer = http::ask(cluster.client_address(0), &request).await;
         if answer.body.contains("\netcd_cluster_version{") {

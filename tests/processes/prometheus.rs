@@ -1,9 +1,9 @@
-//! `deploy/prometheus/` with a real Prometheus and three real members: every expression of alerts
-//! and dashboard can be evaluated and finds series, no alert fires while all is well, and those
-//! about members fire when members die, when the space runs out, and when leaders change often.
+//! Tests `deploy/prometheus/` with a real Prometheus and 3 members. Every alert and dashboard
+//! expression must evaluate and match series. No alert may fire on a healthy cluster, and the right
+//! ones must fire on member failure, exhausted space and frequent leader changes.
 //!
-//! `make prometheus-test`; the program is Debian's, or the one that `PROMETHEUS` names.
-//! With `ORRERY_BIN` the members are of another server.
+//! Run with `make prometheus-test`. Uses Debian's Prometheus, or the binary in `PROMETHEUS`.
+//! `ORRERY_BIN` selects another server.
 
 use std::{
     collections::BTreeSet,
@@ -25,19 +25,19 @@ use serde_json::Value;
 use testkit::{http, members};
 use tokio::{net::TcpSocket, sync::Mutex, time::sleep};
 
-/// The name of the job of these members.
+/// The scrape job name.
 const JOB: &str = "orrery";
 
-/// Longer than Prometheus takes to start, or to notice what it is about to say.
+/// Time allowed for Prometheus to start or for an alert to fire.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long all must be quiet while all is well: many times as long as alerts wait here.
+/// Time for which a healthy cluster must raise no alert. Many times the shortened `for` duration.
 const QUIET: Duration = Duration::from_secs(15);
 
-/// How long alerts must stay as they are: longer than one that has begun takes to fire.
+/// Time for which the firing alerts must be stable. Longer than a pending alert takes to fire.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// What a busy machine sets off by itself.
+/// Alerts that a busy test machine can trigger on its own.
 const SLOWNESS: [&str; 6] = [
     "etcdGRPCRequestsSlow",
     "etcdHighCommitDurations",
@@ -47,7 +47,7 @@ const SLOWNESS: [&str; 6] = [
     "orrerySlowApply",
 ];
 
-/// One cluster at a time: members that wait for the processor set alerts off.
+/// Runs one cluster at a time, because CPU contention triggers alerts.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 const QUOTA_BYTES: i64 = 16 << 20;
@@ -60,7 +60,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     let _turn = TURN.lock().await;
     let mut setup = Setup::new(3);
     setup.flags.push("--metrics=extensive".to_owned());
-    // A leader that waits for the processor keeps its office: elections are another test's.
+    // Keep the leader despite CPU contention. Another test covers elections.
     setup.flags.push("--election-timeout=10000".to_owned());
     let mut cluster = setup.start().await;
     let prometheus = Prometheus::start(&program, &cluster).await;
@@ -70,7 +70,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, None).await.unwrap();
     let busy = traffic(&cluster).await;
     prometheus.until("all members are scraped", "count(up == 1) == 3").await;
-    // Two scrapes after the traffic began: rates have something to go by.
+    // `rate` needs two scrapes after the traffic starts.
     prometheus.until("calls are counted", "rate(etcd_mvcc_put_total[20s]) > 1").await;
 
     let mut faults = prometheus.rules_without_series().await;
@@ -78,7 +78,7 @@ async fn alerts_and_dashboard_work_on_real_members() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
     let begin = Instant::now();
     while begin.elapsed() < QUIET {
-        assert_eq!(prometheus.faults().await, BTreeSet::new(), "while all is well");
+        assert_eq!(prometheus.faults().await, BTreeSet::new(), "on a healthy cluster");
         sleep(Duration::from_secs(1)).await;
     }
     busy.abort();
@@ -107,7 +107,7 @@ async fn a_quota_that_is_used_up_is_told_of_before_and_after_writes_are_refused(
     let mut client = cluster.client(0).await;
     let mut written = 0;
     while client.status().await.unwrap().db_size() < QUOTA_BYTES * 97 / 100 {
-        assert!(put(&mut client, written).await, "refused after {written} values");
+        assert!(put(&mut client, written).await, "rejected after {written} values");
         written += 1;
     }
     let growing = ["etcdDatabaseQuotaLowSpace", "etcdExcessiveDatabaseGrowth"];
@@ -118,7 +118,7 @@ async fn a_quota_that_is_used_up_is_told_of_before_and_after_writes_are_refused(
     prometheus.until_only(&[growing[0], growing[1], "orreryAlarm"]).await;
 }
 
-/// Whether a value of 16 KiB was taken, or the space is used up.
+/// Puts a 16 KiB value. Returns false if the space is exhausted.
 async fn put(client: &mut Client, number: usize) -> bool {
     match client.put(format!("key{number}"), vec![b'x'; 16 << 10], None).await {
         Ok(_) => true,
@@ -134,7 +134,7 @@ async fn put(client: &mut Client, number: usize) -> bool {
 async fn a_disk_that_others_fill_is_told_of() {
     let Some(program) = program() else { return };
     let _turn = TURN.lock().await;
-    // A reserve so large that little is left above it, in place of a disk that is small.
+    // Simulate a small disk with a reserve that covers most of the free space.
     let disk = tempfile::Builder::new().prefix("orrery-prometheus-").tempdir().unwrap();
     let free =
         || statvfs(disk.path()).map(|it| it.blocks_available() * it.fragment_size()).unwrap();
@@ -147,7 +147,7 @@ async fn a_disk_that_others_fill_is_told_of() {
     prometheus.until_only(&[]).await;
 
     let file = fs::File::create(disk.path().join("file")).unwrap();
-    // Other programs may have freed space meanwhile.
+    // Other processes may have freed space in the meantime.
     let length = i64::try_from(free().saturating_sub(reserve) + GIBIBYTE).unwrap();
     fallocate(&file, FallocateFlags::empty(), 0, length).unwrap();
     prometheus.until_only(&["orreryAlarm"]).await;
@@ -187,7 +187,7 @@ async fn leaders_that_change_often_are_told_of() {
     let mut client = cluster.client(0).await;
     let busy = tokio::spawn(async move {
         for number in 0_u64.. {
-            // Without a leader for a moment it may fail, as it does for everybody.
+            // Writes may fail briefly during a leader change.
             let _ = client.put("key", number.to_string(), None).await;
             sleep(Duration::from_millis(20)).await;
         }
@@ -197,14 +197,14 @@ async fn leaders_that_change_often_are_told_of() {
         let status = cluster.client((leader + 1) % 3).await.status().await.unwrap();
         let next = status.header().unwrap().member_id();
         cluster.client(leader).await.move_leader(next).await.unwrap();
-        // So that it was scraped, with some writes.
+        // Allow a scrape, and some writes, under each leader.
         sleep(Duration::from_secs(1)).await;
     }
     prometheus.until_only(&["etcdHighNumberOfLeaderChanges"]).await;
     busy.abort();
 }
 
-/// `PROMETHEUS`, or the one that is installed; without one it is said that tests are left out.
+/// Returns `$PROMETHEUS` or the binary on `PATH`. Prints a skip notice if there is neither.
 fn program() -> Option<PathBuf> {
     let named = env::var_os("PROMETHEUS").filter(|named| !named.is_empty()).map(PathBuf::from);
     let installed = || {
@@ -213,13 +213,13 @@ fn program() -> Option<PathBuf> {
     };
     let found = named.or_else(installed);
     if found.is_none() {
-        let text = "SKIPPED Prometheus: there is none (apt-get install prometheus, PROMETHEUS=)";
+        let text = "SKIPPED Prometheus: not found (apt-get install prometheus, or set PROMETHEUS)";
         let _ = writeln!(std::io::stderr(), "{text}");
     }
     found
 }
 
-/// A little of what members have to do all the time.
+/// Spawns a light workload of puts, reads, watches, keep-alives and compactions.
 async fn traffic(cluster: &Cluster) -> tokio::task::JoinHandle<()> {
     let mut client = cluster.client(0).await;
     let lease = client.lease_grant(60, None).await.unwrap().id();
@@ -244,18 +244,18 @@ async fn traffic(cluster: &Cluster) -> tokio::task::JoinHandle<()> {
     })
 }
 
-/// A Prometheus that scrapes the members each second. It dies with this.
+/// A Prometheus process that scrapes the members every second. Killed on drop.
 struct Prometheus {
     address: SocketAddr,
     process: Child,
-    /// The port is nobody else's as long as this is bound; it never listens.
+    /// Bound but never listening, to reserve the port.
     _reservation: TcpSocket,
     _home: tempfile::TempDir,
 }
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        let _ = self.process.kill(); // it may have ended by itself
+        let _ = self.process.kill(); // it may have exited already
         let _ = self.process.wait();
     }
 }
@@ -265,8 +265,7 @@ fn shipped(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The shipped alerts, which wait for two seconds instead of minutes, and look each second where
-/// they look each minute.
+/// Speeds up alert rules: `for` becomes 2 s, and 1 min subquery steps become 1 s.
 fn impatient(alerts: &str) -> String {
     let wait = |line: &str| match line.split_once("for: ") {
         Some((indent, time)) if indent.trim().is_empty() && time.ends_with('m') => {
@@ -320,13 +319,13 @@ impl Prometheus {
         {
             let said = || fs::read_to_string(log).unwrap();
             let ended = self.process.try_wait().unwrap();
-            assert!(ended.is_none(), "Prometheus ended: {}", said());
+            assert!(ended.is_none(), "Prometheus exited: {}", said());
             assert!(begin.elapsed() < PATIENCE, "Prometheus is not ready: {}", said());
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// What an expression gives now, or Prometheus's complaint.
+    /// Runs an instant query. Returns the series or Prometheus's error.
     async fn query(&self, expression: &str) -> Result<Vec<Value>, String> {
         let form = ("Content-Type".to_owned(), "application/x-www-form-urlencoded".to_owned());
         let request = http::Request {
@@ -353,12 +352,12 @@ impl Prometheus {
     async fn until(&self, what: &str, expression: &str) {
         let begin = Instant::now();
         while self.query(expression).await.unwrap().is_empty() {
-            assert!(begin.elapsed() < PATIENCE, "not yet in {PATIENCE:?}: {what}");
+            assert!(begin.elapsed() < PATIENCE, "timed out after {PATIENCE:?}: {what}");
             sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Alerts whose time is up.
+    /// Returns the names of the firing alerts.
     async fn firing(&self) -> BTreeSet<String> {
         let alerts = self.get("/api/v1/alerts").await;
         let alerts = alerts["alerts"].as_array().unwrap().iter();
@@ -366,7 +365,7 @@ impl Prometheus {
         firing.map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// The same without what slowness sets off.
+    /// Like `firing`, but ignores `LOAD_ALERTS`.
     async fn faults(&self) -> BTreeSet<String> {
         let mut firing = self.firing().await;
         firing.retain(|name| !SLOWNESS.contains(&name.as_str()));
@@ -380,33 +379,33 @@ impl Prometheus {
             if names.iter().all(|name| firing.contains(*name)) {
                 return;
             }
-            assert!(begin.elapsed() < PATIENCE, "{names:?} are expected, {firing:?} fire");
+            assert!(begin.elapsed() < PATIENCE, "expected {names:?}, firing {firing:?}");
             sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Waits until these fire, and lets no other do so until they have for a while.
+    /// Waits until exactly these alerts have fired for `SETTLE_TIME`. Fails if any other fires.
     async fn until_only(&self, names: &[&str]) {
         self.until("all members are scraped", "count(up == 1) == 3").await;
         let expected: BTreeSet<String> = names.iter().map(|&name| name.to_owned()).collect();
         let (begin, mut since) = (Instant::now(), None);
         while since.is_none_or(|since: Instant| since.elapsed() < SETTLED) {
             let firing = self.faults().await;
-            assert!(firing.is_subset(&expected), "{expected:?} are expected, {firing:?} fire");
+            assert!(firing.is_subset(&expected), "expected {expected:?}, firing {firing:?}");
             since = (firing == expected).then(|| since.unwrap_or_else(Instant::now));
-            assert!(begin.elapsed() < PATIENCE, "{expected:?} are expected, {firing:?} fire");
+            assert!(begin.elapsed() < PATIENCE, "expected {expected:?}, firing {firing:?}");
             sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Alerts that cannot be evaluated, or that would stay silent for want of series.
+    /// Reports rules that fail to evaluate, or can never fire because they match no series.
     async fn rules_without_series(&self) -> Vec<String> {
         let found = self.get("/api/v1/rules").await;
         let groups = found["groups"].as_array().unwrap().iter();
         let rules = groups.flat_map(|group| group["rules"].as_array().unwrap().clone());
         let rules: Vec<Value> = rules.collect();
         let alerts = shipped("alerts.yml").matches("- alert:").count();
-        assert_eq!(rules.len(), alerts, "all that is shipped is loaded");
+        assert_eq!(rules.len(), alerts, "not all rules were loaded");
         let mut faults = Vec::new();
         for rule in rules {
             let name = rule["name"].as_str().unwrap();
@@ -457,8 +456,8 @@ fn get(path: &str) -> http::Request<'_> {
     http::Request { method: "GET", path, headers: Vec::new(), body: "", lines: usize::MAX }
 }
 
-/// An alert's expression that says of every series whether it is over the threshold, where the
-/// alert has only those that are.
+/// Adds `bool` to each comparison, so that the expression returns all series rather than only those
+/// past the threshold.
 fn compared(expression: &str) -> String {
     let words: Vec<&str> = expression.split_whitespace().collect();
     let mut told = Vec::new();
@@ -472,7 +471,7 @@ fn compared(expression: &str) -> String {
     told.join(" ")
 }
 
-/// As a value in a form.
+/// Percent-encodes a form value.
 fn escaped(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {

@@ -1,6 +1,5 @@
-//! Regions on real members: where the leader is, how it gets there, and that nothing is lost on the
-//! way. What an account may say and who leads by it is tested beside the code, in
-//! `src/base/region/`.
+//! Multi-region tests with real members: leader placement, failover, and that no write is lost.
+//! Policy validation and placement rules have unit tests in `src/base/region/`.
 
 mod cancelled;
 mod eligibility;
@@ -40,10 +39,10 @@ const EAST: &str = "eastus";
 const WEST: &str = "westeurope";
 const JAPAN: &str = "japaneast";
 
-/// Member `at` of a cluster stands in this region.
+/// The region of each member, by index.
 const REGIONS: [&str; 3] = [EAST, WEST, JAPAN];
 
-/// Longer than a lost region is waited for, and than a busy machine takes on top of it.
+/// Covers the grace period for a lost region, plus slack for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(20);
@@ -98,7 +97,7 @@ fn online(region: &str, force: bool) -> RegionsOnlineRequest {
     RegionsOnlineRequest { location_name: region.to_owned(), force: force.then(Force::default) }
 }
 
-/// Names by priority, with a `-` before those that are offline.
+/// Formats the regions in priority order, with `-` before offline ones.
 fn shown(account: Option<Account>) -> String {
     let show = |location: &Location| {
         format!("{}{}", if location.offline { "-" } else { "" }, location.location_name)
@@ -106,7 +105,7 @@ fn shown(account: Option<Account>) -> String {
     account.unwrap().locations.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
-/// What a member shows once this is so.
+/// Polls the region status until `pred` holds, and returns it.
 async fn until(
     regions: &mut Regions,
     what: &str,
@@ -118,7 +117,7 @@ async fn until(
         if is_so(&shown) {
             return shown;
         }
-        assert!(begun.elapsed() < DEADLINE, "not {what}: {shown:?}");
+        assert!(begun.elapsed() < DEADLINE, "timed out waiting until {what}: {shown:?}");
         sleep(POLL).await;
     }
 }
@@ -127,7 +126,7 @@ async fn until_led_from(regions: &mut Regions, region: &str) -> RegionsShowRespo
     until(regions, &format!("led from {region}"), |shown| shown.leader_region == region).await
 }
 
-/// Members in three regions, led from the first one.
+/// Starts one member in each of 3 regions, with the leader in the first.
 async fn three() -> Cluster {
     let cluster = setup(&REGIONS).start().await;
     let mut east = regions(&cluster, 0).await;
@@ -137,14 +136,14 @@ async fn three() -> Cluster {
         regions.sort_unstable();
         regions == [EAST, JAPAN, WEST]
     };
-    until(&mut east, "known to all", is_known).await;
+    until(&mut east, "all regions are published", is_known).await;
     let account = changed(async || east.configure(configure(&REGIONS, None)).await).await;
     assert_eq!(shown(account), "eastus westeurope japaneast");
     until_led_from(&mut east, EAST).await;
     cluster
 }
 
-/// Writes one key after the other, until told to stop.
+/// Writes keys sequentially until stopped.
 struct Writer {
     stop: Arc<AtomicBool>,
     written: JoinHandle<Written>,
@@ -198,8 +197,9 @@ async fn keys(cluster: &Cluster, at: usize) -> Vec<u64> {
     found.kvs().iter().map(|kv| number(kv.key_str().unwrap())).collect()
 }
 
-/// The account after a change of regions. Whoever is to take over and waits for its disk too long
-/// leaves it to another, and meanwhile nobody may lead: then it is asked again, as people would.
+/// Runs a region change and returns the new policy. Retries transient errors, as an operator would:
+/// a transfer target with a slow disk may lose the election, and leave the cluster briefly without
+/// a leader.
 async fn changed(
     mut ask: impl AsyncFnMut() -> Result<Response<RegionsChangeResponse>, Status>,
 ) -> Option<Account> {
@@ -217,7 +217,7 @@ async fn changed(
     }
 }
 
-/// A planned switch.
+/// Performs a planned failover.
 async fn switch(regions: &mut Regions, to: &str) -> Option<Account> {
     changed(async || regions.failover(failover(to, false)).await).await
 }
@@ -271,7 +271,7 @@ async fn a_lost_region_is_replaced_and_does_not_come_back_as_the_first() {
     assert!(written.acknowledged.iter().all(|number| kept.contains(number)));
 }
 
-/// The error, and the exit status.
+/// Runs a command that must fail. Returns its one-line error and exit status.
 fn refused(cluster: &Cluster, arguments: &[&str]) -> (String, Option<i32>) {
     let output = tool(cluster, arguments);
     let words = String::from_utf8(output.stderr).unwrap();
@@ -279,7 +279,7 @@ fn refused(cluster: &Cluster, arguments: &[&str]) -> (String, Option<i32>) {
     (words.trim().to_owned(), output.status.code())
 }
 
-/// What the tool says once it can do it, as [`changed`] has it.
+/// Runs a command until it succeeds, retrying like [`retry_change`]. Returns its stdout.
 fn done(cluster: &Cluster, arguments: &[&str]) -> String {
     let begun = Instant::now();
     loop {
@@ -311,7 +311,7 @@ async fn the_tool_shows_regions_and_says_in_one_sentence_what_cannot_be() {
     let mut client = regions(&cluster, 0).await;
     let all_known =
         |shown: &RegionsShowResponse| shown.members.iter().all(|it| !it.region.is_empty());
-    until(&mut client, "known to all", all_known).await;
+    until(&mut client, "all regions are published", all_known).await;
     #[track_caller]
     fn check(cluster: &Cluster, arguments: &[&str], words: &str) {
         let (said, status) = refused(cluster, arguments);
@@ -358,8 +358,8 @@ async fn user(auth: &mut AuthClient<Channel>, name: &str) -> Result<(), Status> 
     auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.map(drop)
 }
 
-/// Asks again while nobody leads. What was not acknowledged may be done all the same: then the user
-/// exists, or who asks needs a name.
+/// Retries an auth change while there is no leader. An unacknowledged attempt may have been
+/// applied, in which case the user already exists or authentication is already required.
 async fn settled(mut ask: impl AsyncFnMut() -> Result<(), Status>) {
     let begun = Instant::now();
     while let Err(refused) = ask().await {
@@ -408,7 +408,7 @@ async fn with_authentication_users_look_and_root_changes() {
     let said = done(&cluster, &["failover", "--to", JAPAN, "--user", "root:p"]);
     assert!(said.starts_with("write region japaneast; japaneast=0, westeurope=1"), "{said}");
 
-    // While nobody leads, nobody is given a token either.
+    // Tokens cannot be issued without a leader.
     changed(async || west.configure(with_token(configure(&[], Some(false)), &root)).await).await;
     until_patient(&cluster, 0).await;
     until_patient(&cluster, 1).await;

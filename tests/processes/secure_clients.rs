@@ -1,5 +1,5 @@
-//! The crate etcd-client on three members that want certificates of clients and of each other, with
-//! authentication on; and on a port that answers with TLS and without.
+//! Tests the `etcd-client` crate against 3 members with mutual TLS and authentication, and against
+//! a port that serves both TLS and plaintext.
 
 use std::{
     collections::BTreeSet,
@@ -15,12 +15,12 @@ use testkit::members;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-/// Longer than anything takes that is meant to come.
+/// Timeout for expected events.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const TOKEN_TTL: Duration = Duration::from_secs(10);
 
-/// Members with a user `root` who may do everything and `app` who may do what is below `app/`.
+/// Starts a cluster with the users `root` and `app`. `app` has access only to the prefix `app/`.
 async fn start(flags: &[&str]) -> Cluster {
     let mut setup = Setup::secure(3);
     setup.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
@@ -56,7 +56,7 @@ fn assert_refused<T>(outcome: Result<T, Error>, code: Code, text: &str) {
             assert_eq!((status.code(), status.message()), (code, text));
         }
         Err(other) => panic!("{other}"),
-        Ok(_) => panic!("not refused: {text}"),
+        Ok(_) => panic!("expected an error: {text}"),
     }
 }
 
@@ -108,7 +108,7 @@ async fn locks_and_elections_are_services_that_a_user_may_call() {
     let owned = LockOptions::new().with_lease(lease);
     let held = app.lock("app/lock", Some(owned.clone())).await.unwrap();
     let mut waits = tokio::spawn(async move { other.lock("app/lock", None).await.map(|_| other) });
-    assert!(timeout(Duration::from_millis(300), &mut waits).await.is_err(), "nobody waits");
+    assert!(timeout(Duration::from_millis(300), &mut waits).await.is_err(), "lock not held");
     app.unlock(held.key()).await.unwrap();
     let mut other = timeout(PATIENCE, waits).await.unwrap().unwrap().unwrap();
     assert_refused(
@@ -151,7 +151,7 @@ async fn a_user_is_denied_what_it_may_not() {
         Code::InvalidArgument,
         "etcdserver: authentication failed, invalid user ID or password",
     );
-    // The certificate names somebody who is no user.
+    // The certificate's common name is not a user.
     assert_denied(cluster.client(0).await.put("app/a", "", None).await);
     let mut root = connect(&cluster, "root").await;
     root.put("other", "", None).await.unwrap();
@@ -175,7 +175,7 @@ async fn clients_come_in_anew_when_their_token_ends() {
         let text = "etcdserver: invalid auth token";
         assert_refused(stale.get("app/a", None).await, Code::Unauthenticated, text);
         stale.refresh_token().await.unwrap();
-        // Each keep-alive is judged by the token of its stream, each watch when it begins.
+        // Every keep-alive is checked against its stream's token; a watch only on creation.
         keeper.keep_alive().await.unwrap();
         assert_refused(answers.message().await, Code::Unauthenticated, text);
         let heard = loop {
@@ -189,17 +189,17 @@ async fn clients_come_in_anew_when_their_token_ends() {
     }
 }
 
-/// Writes keys until so many are acknowledged, each by a request that was not refused but perhaps
-/// repeated.
+/// Writes keys until `count` more are acknowledged. Retries timeouts and unavailability, and panics
+/// on other errors.
 async fn write(client: &mut Client, written: &mut BTreeSet<String>, count: usize) {
     let (begin, goal) = (Instant::now(), written.len() + count);
     while written.len() < goal {
-        assert!(begin.elapsed() < PATIENCE, "writes do not flow");
+        assert!(begin.elapsed() < PATIENCE, "writes stalled");
         let key = format!("app/w/{:05}", written.len());
         match timeout(Duration::from_secs(3), client.put(key.clone(), "", None)).await {
             Ok(Ok(_)) => assert!(written.insert(key)),
             Ok(Err(Error::GRpcStatus(status))) => {
-                // The second is the transport's own, when the connection breaks while it is used.
+                // tonic reports a connection that breaks mid-call as a transport error.
                 let broke = status.message() == "transport error";
                 assert!(broke || status.code() == Code::Unavailable, "{status:?}");
             }
@@ -209,7 +209,7 @@ async fn write(client: &mut Client, written: &mut BTreeSet<String>, count: usize
     }
 }
 
-/// Both URLs are listed while clients move to TLS.
+/// Both URLs are configured while clients migrate to TLS.
 #[tokio::test]
 async fn one_port_answers_clients_with_tls_and_without() {
     let mut cluster = Setup::secure(1).prepare();
@@ -253,5 +253,5 @@ async fn the_leader_dies_and_clients_go_on_with_their_tokens_leases_and_watches(
     }
     assert_eq!(heard, written);
     let left = app.lease_time_to_live(lease, None).await.unwrap();
-    assert!(left.ttl() > 0, "the lease has ended");
+    assert!(left.ttl() > 0, "lease expired");
 }

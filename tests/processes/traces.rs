@@ -1,4 +1,4 @@
-//! Traces: real members send them by OTLP to a collector, which looks at what it gets.
+//! Distributed tracing tests: members export spans over OTLP to a test collector.
 
 mod collector;
 
@@ -18,15 +18,14 @@ use collector::{Collector, Found};
 use members::{Cluster, Setup};
 use testkit::members;
 
-/// The caller of the specification's example.
+/// Trace and parent IDs from the W3C Trace Context example.
 const TRACE: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
 const CALLER: u64 = 0xb7ad_6b71_6920_3331;
 
-/// Every trace.
+/// The sampling rate, per million, that records every trace.
 const ALL: u32 = 1_000_000;
 
-/// As long as a collector must not make anybody wait: less than the 10 s that a message to it may
-/// take.
+/// Latency bound that shows nothing waits for the collector, whose export timeout is 10 s.
 const LONG: Duration = Duration::from_secs(9);
 
 fn flags(collector: SocketAddr, rate: u32) -> Vec<String> {
@@ -38,11 +37,12 @@ fn flags(collector: SocketAddr, rate: u32) -> Vec<String> {
     ]
 }
 
-/// A cluster that sends its traces there; of those that nobody else decides on, this part.
+/// Starts a cluster that exports to `collector`. `rate` applies to requests without a sampling
+/// decision from the caller.
 async fn traced(size: usize, collector: SocketAddr, rate: u32, pause: Duration) -> Cluster {
     let mut setup = Setup::new(size);
     setup.flags = flags(collector, rate);
-    // OpenTelemetry's own variable, which etcd's exporter heeds too.
+    // A standard OpenTelemetry variable, which etcd's exporter also honours.
     setup.environment = vec![("OTEL_BSP_SCHEDULE_DELAY".to_owned(), pause.as_millis().to_string())];
     setup.start().await
 }
@@ -51,7 +51,7 @@ async fn kv(cluster: &Cluster, at: usize) -> KvClient<Channel> {
     KvClient::connect(cluster.endpoint(at)).await.unwrap()
 }
 
-/// A request whose caller has a trace, or does not record it.
+/// Wraps `message` in a request with a `traceparent` header.
 fn called<T>(message: T, trace: u128, is_sampled: bool) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     let flags = u8::from(is_sampled);
@@ -75,7 +75,7 @@ fn check_kinds(expected: &[(&Found, SpanKind)]) {
     }
 }
 
-/// None begins before its parent, in another process or not.
+/// Asserts that no span starts before its predecessor, even across processes.
 #[track_caller]
 fn check_order(chain: &[&Found]) {
     for pair in chain.windows(2) {
@@ -135,7 +135,7 @@ async fn a_put_at_a_follower_is_one_trace_over_both_members() {
     ]);
     check_order(&[&call, &proposal, &forward, &propose, &append, &apply]);
     check_order(&[&append, &replicate, &append_here, &apply_here, &answer]);
-    assert!(apply_here.times().1 <= proposal.times().1, "who is answered finds its write");
+    assert!(apply_here.times().1 <= proposal.times().1, "apply must precede the response");
     assert!(answer.times().1 <= call.times().1);
     for (key, value) in [
         ("rpc.system.name", "grpc"),
@@ -211,7 +211,7 @@ async fn at_rate_zero_only_callers_begin_traces() {
         kv.put(called(put("not recorded"), number + 1, false)).await.unwrap();
     }
     kv.put(called(put("recorded"), TRACE, true)).await.unwrap();
-    // With the end of the member everything that it would ever send is there.
+    // Shutdown flushes all remaining spans.
     cluster.stop(0).await;
     assert_eq!(collector.traces(), [TRACE.to_be_bytes().to_vec()].into());
 }
@@ -225,9 +225,9 @@ async fn at_the_full_rate_each_request_begins_a_trace_and_a_stop_sends_the_last(
         kv.put(put("key")).await.unwrap();
     }
     kv.put(put("")).await.expect_err("a put needs a key");
-    assert!(collector.all().is_empty(), "it is not time to send anything");
+    assert!(collector.all().is_empty(), "exported before the batch delay");
     cluster.stop(0).await;
-    assert!(!cluster.log(0).contains("otel."), "spans are none of the log's business");
+    assert!(!cluster.log(0).contains("otel."), "spans leaked into the log");
     let calls: Vec<Found> =
         collector.all().into_iter().filter(|it| it.name() == "etcdserverpb.KV/Put").collect();
     assert_eq!(calls.len(), 11);
@@ -240,7 +240,7 @@ async fn at_the_full_rate_each_request_begins_a_trace_and_a_stop_sends_the_last(
     assert_eq!(traces.len(), 11);
 }
 
-/// More spans than the queue holds, so that some must be dropped.
+/// Produces more spans than the export queue holds, so that some are dropped.
 const MANY_PUTS: usize = 800;
 
 async fn check_costs_nothing(collector: SocketAddr) -> Cluster {
@@ -264,7 +264,7 @@ async fn a_collector_that_is_not_there_costs_no_request() {
     let nobody = TcpSocket::new_v4().unwrap();
     nobody.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let cluster = check_costs_nothing(nobody.local_addr().unwrap()).await;
-    assert_eq!(cluster.log(0).matches("traces cannot be sent").count(), 1, "told once");
+    assert_eq!(cluster.log(0).matches("traces cannot be sent").count(), 1, "logged once");
 }
 
 #[tokio::test(flavor = "multi_thread")]

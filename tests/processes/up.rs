@@ -1,4 +1,4 @@
-//! `orrery up`, `verify` and `down`, and the network between regions, as people meet them.
+//! End-to-end tests of `orrery up`, `verify`, `down` and the WAN emulator.
 
 mod etcd;
 mod invalid_input;
@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 fn command(dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(testkit::orrery());
-    // What a person's shell may have must not reach the members.
+    // The user's environment must not leak into the members.
     command.env("ETCD_NAME", "somebody").env("HTTPS_PROXY", "http://127.0.0.1:1");
     command.current_dir(dir).stdin(Stdio::null()).args(arguments);
     command
@@ -38,13 +38,13 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// A description by its name, for a program that runs elsewhere.
+/// Returns the absolute path of an API model fixture, since commands run in another directory.
 fn model(name: &str) -> String {
     let path = absolute(format!("tests/fixtures/api-model/{name}.json")).unwrap();
     path.into_os_string().into_string().unwrap()
 }
 
-/// A directory with a cluster in `_output`, which is gone with it.
+/// A temporary directory with a cluster in `_output`. Runs `orrery down` on drop.
 struct Cluster {
     dir: TempDir,
 }
@@ -56,7 +56,7 @@ impl Cluster {
         cluster
     }
 
-    /// Standard output of a command that succeeds.
+    /// Runs a command that must succeed, and returns its stdout.
     #[track_caller]
     fn runs(&self, arguments: &[&str]) -> String {
         let output = orrery(self.dir.path(), arguments);
@@ -72,7 +72,7 @@ impl Cluster {
         serde_json::from_slice(&std::fs::read(self.path(name)).unwrap()).unwrap()
     }
 
-    /// Names with process ids.
+    /// Returns the PID of each process, by name.
     fn processes(&self) -> BTreeMap<String, i32> {
         let entries =
             std::fs::read_dir(self.path("run")).unwrap().map(|entry| entry.unwrap().path());
@@ -143,7 +143,7 @@ fn a_cluster_comes_up_verifies_comes_back_and_leaves_nothing() {
     let expected = expected.chain(written).chain(rest.map(str::to_owned));
     assert!(outcomes.eq(expected), "{report}");
 
-    // Again: nothing is started that runs, and what does not is.
+    // A repeated `up` restarts only the stopped processes.
     cluster.runs(&["up"]);
     assert_eq!(cluster.processes(), before);
     let killed = ["eastus2-0", "wan"];
@@ -160,7 +160,7 @@ fn a_cluster_comes_up_verifies_comes_back_and_leaves_nothing() {
     assert!(now.values().all(|pid| !runs(*pid)));
     cluster.runs(&["up"]);
     let report = cluster.runs(&["verify"]);
-    assert!(report.contains("All is well."), "{report}");
+    assert!(report.contains("All checks passed."), "{report}");
 
     let now = cluster.processes();
     std::fs::write(cluster.path("mine"), "a person's").unwrap();
@@ -193,7 +193,7 @@ fn budgets_come_from_the_file_and_the_flag() {
     assert_eq!(kept["containers"][0]["name"], "shop");
 }
 
-/// As the articles have it, but for what their cloud wants to know.
+/// Runs the commands from the aks-engine articles, with dummy Azure credentials.
 #[test]
 fn the_articles_lines_work() {
     let model = model("article");
@@ -208,14 +208,14 @@ fn the_articles_lines_work() {
     let mut warnings: Vec<&str> = said.lines().filter(|line| line.starts_with("WARN[")).collect();
     warnings.iter_mut().for_each(|line| *line = line.split_once("] ").unwrap().1);
     let expected = [
-        "apimodel: agentPoolProfiles has no meaning without --kubernetes",
-        "apimodel: linuxProfile has no meaning here",
-        "apimodel: orchestratorProfile.kubernetesConfig has no meaning here",
-        "apimodel: masterProfile.vmSize has no meaning here",
-        "--subscription-id has no meaning here",
-        "--client-id has no meaning here",
-        "--client-secret has no meaning here",
-        "--resource-group has no meaning here",
+        "apimodel: agentPoolProfiles is ignored without --kubernetes",
+        "apimodel: linuxProfile is ignored",
+        "apimodel: orchestratorProfile.kubernetesConfig is ignored",
+        "apimodel: masterProfile.vmSize is ignored",
+        "--subscription-id is ignored",
+        "--client-id is ignored",
+        "--client-secret is ignored",
+        "--resource-group is ignored",
         "apimodel: missing masterProfile.dnsPrefix will use \"aks-sg-test\"",
     ];
     assert_eq!(warnings, expected);
@@ -231,7 +231,7 @@ fn the_articles_lines_work() {
     assert_eq!(locations[0]["locationName"], "centralus");
     assert_eq!(locations[2]["failoverPriority"], 2);
 
-    // The line that the predecessor refused.
+    // The keys-only command that Cosmos DB rejected.
     let Some(etcdctl) = etcd::program("etcdctl") else { return };
     let endpoints = cluster.json("endpoints.json");
     let url = endpoints["members"][0]["client"].as_str().unwrap();

@@ -1,5 +1,5 @@
-//! Commands for property tests: few keys, few leases and small numbers, so that they meet each
-//! other.
+//! Proptest strategies for commands. Keys, leases and numbers come from small sets, so that
+//! commands collide.
 
 use base::proto::{
     command::command::Operation,
@@ -13,14 +13,14 @@ use base::proto::{
 use bytes::Bytes;
 use proptest::prelude::*;
 
-/// Keys that begin one another, and with bytes that the index has to escape.
+/// Keys that are prefixes of each other, and contain bytes that the index must escape.
 const KEYS: [&[u8]; 7] = [b"a", b"a\0", b"a\0\x01", b"a\xFF", b"aa", b"b", b"\0"];
 
 pub(crate) fn key() -> impl Strategy<Value = Bytes> {
     prop::sample::select(&KEYS[..]).prop_map(Bytes::from_static)
 }
 
-/// A key, with the end of a range or without.
+/// Generates a key and an optional range end.
 fn range() -> impl Strategy<Value = (Bytes, Bytes)> {
     let end = prop_oneof![
         4 => Just(Bytes::new()),

@@ -1,33 +1,33 @@
-//! Each of etcd's errors is provoked by a script or a test, or cannot be.
+//! Checks that each etcd error is triggered by a script or test, or is listed as untestable.
 
 use std::{collections::BTreeSet, fs};
 
 const LISTED: &str = include_str!("../golden/etcd_errors.txt");
 
-/// What this server can answer with. That the code has these texts is tested beside it.
+/// The errors that Orrery can return. A unit test checks this list against the code.
 const OURS: &str = include_str!("../golden/errors.txt");
 
-/// etcd sends these two without a status of their own.
+/// etcd sends these two with the code `Unknown`.
 const SENT_AS_UNKNOWN: [&str; 2] =
     ["ErrGRPCMemberNotEnoughStarted", "ErrGRPCRequestTooManyRequests"];
 
 struct Listed<'a> {
     name: &'a str,
     text: &'a str,
-    /// As it arrives: code and text.
+    /// Code and message as the client receives them.
     sent: String,
-    /// A kind and what belongs to it.
+    /// The kind of coverage (`script`, `test`, `race` or `never`) and its argument.
     shown: (&'a str, &'a str),
 }
 
 fn listed() -> Vec<Listed<'static>> {
     let lines: Vec<&str> = LISTED.lines().filter(|line| !line.starts_with('#')).collect();
     let pairs = lines.chunks(2).map(|pair| {
-        let [error, shown] = pair else { panic!("{pair:?} says not how it is known") };
+        let [error, shown] = pair else { panic!("{pair:?} has no coverage line") };
         let (name, status) = error.split_once(' ').expect("a name and a status");
         let (code, text) = status.split_once(": ").expect("a code and a text");
         let code = if SENT_AS_UNKNOWN.contains(&name) { "Unknown" } else { code };
-        let shown = shown.trim_start().split_once(' ').expect("a kind and more");
+        let shown = shown.trim_start().split_once(' ').expect("a kind and an argument");
         Listed { name, text, sent: format!("{code}: {text}"), shown }
     });
     pairs.collect()
@@ -37,7 +37,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// From the line that declares the function to the brace that ends it.
+/// Returns a function's source, from its declaration to its closing brace.
 fn body<'a>(source: &'a str, function: &str) -> Option<&'a str> {
     let begin = ["fn ", "func "].iter().find_map(|word| {
         let (generic, plain) = (format!("{word}{function}<"), format!("{word}{function}("));
@@ -47,7 +47,7 @@ fn body<'a>(source: &'a str, function: &str) -> Option<&'a str> {
     Some(&rest[..rest.find("\n}")?])
 }
 
-/// Why the list is wrong about an error.
+/// Returns a message if the coverage listed for `error` does not hold.
 fn fault(error: &Listed) -> Option<String> {
     let is_ours = OURS.lines().any(|line| line == error.sent);
     let (kind, what) = error.shown;
@@ -75,5 +75,5 @@ fn each_of_etcds_errors_is_provoked_or_cannot_be() {
     let texts: BTreeSet<&str> = listed.iter().map(|error| error.text).collect();
     assert_eq!((listed.len(), texts.len()), (63, 63));
     let faults: Vec<String> = listed.iter().filter_map(fault).collect();
-    assert!(faults.is_empty(), "not so:\n{}", faults.join("\n"));
+    assert!(faults.is_empty(), "incorrect coverage:\n{}", faults.join("\n"));
 }

@@ -1,5 +1,5 @@
-//! The Raft log against failing disks and lost power: a plain model beside it says what may be
-//! there after each reopening. Everything acknowledged is, and what was not is a prefix.
+//! Model-based tests of the Raft log under disk faults and power loss. After each reopen, all
+//! acknowledged writes must be present, followed by a prefix of the unacknowledged ones.
 
 use std::{
     io,
@@ -17,7 +17,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 const STEPS: usize = 40;
 
-/// What a log holds, except `committed`, which has weaker rules.
+/// The log's state, except `committed`, which has weaker durability.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Content {
     vote: Option<Vote>,
@@ -26,7 +26,7 @@ struct Content {
     entries: Vec<Entry>,
 }
 
-/// Every content that the log had since it was opened, and the newest that was acknowledged.
+/// Every state of the log since it was opened, and the index of the last acknowledged one.
 #[derive(Clone, Default)]
 struct History {
     contents: Vec<Content>,
@@ -70,7 +70,7 @@ impl History {
         self.contents.last().unwrap()
     }
 
-    /// Takes what was found on opening, if it is one of the contents that may be there.
+    /// Asserts that the recovered state is an allowed one, and restarts the history from it.
     #[track_caller]
     fn reopened(&mut self, log: &Log) {
         let State { vote, committed, purged, last } = log.state();
@@ -100,9 +100,10 @@ fn options(cache_bytes: usize) -> Options {
     Options { dir: PathBuf::from("/log"), group: 0, segment_bytes: 4096, cache_bytes }
 }
 
-/// Opens the log, checks it, works with it and leaves it as a killed process would, or closed.
+/// Opens and checks the log, runs random operations, then either closes it or abandons it as a
+/// crash would.
 ///
-/// A disk fault may end it at any time; damage that the log claims to see fails the test.
+/// An I/O fault may end the session at any time. A corruption error fails the test.
 #[track_caller]
 fn session(files: &FaultyFiles, history: &mut History, seed: u64, steps: usize) {
     let mut random = StdRng::seed_from_u64(seed);
@@ -121,7 +122,7 @@ fn session(files: &FaultyFiles, history: &mut History, seed: u64, steps: usize) 
         calls += step(&log, history, &acknowledgements, &mut random);
         if random.random_bool(0.4) {
             pool.run_until_stalled();
-            assert_eq!(acknowledgements.lock().unwrap().len(), calls, "each is called once");
+            assert_eq!(acknowledgements.lock().unwrap().len(), calls, "one callback per call");
             history.note(&acknowledgements);
             check_reads(&log, history, &mut random);
         }
@@ -133,7 +134,7 @@ fn session(files: &FaultyFiles, history: &mut History, seed: u64, steps: usize) 
     }
 }
 
-/// One random call; returns how many callbacks it will make.
+/// Runs one random operation. Returns the number of callbacks to expect.
 fn step(
     log: &Log,
     history: &mut History,
@@ -164,8 +165,8 @@ fn step(
             history.term += 1;
             let vote = Vote { term: history.term, node: 2, committed: random.random_bool(0.5) };
             content.vote = Some(vote);
-            // The first poll queues it. Who waits for it is told in turn, so an append without
-            // entries tells when.
+            // The first poll enqueues the vote. Completions are ordered, so an empty append signals
+            // when it is durable.
             let mut saved = Box::pin(log.save_vote(vote));
             assert!(saved.as_mut().now_or_never().is_none());
             log.append(Vec::new(), Box::new(acknowledge));
@@ -222,12 +223,12 @@ fn check_reads(log: &Log, history: &History, random: &mut StdRng) {
         content.entries.iter().filter(|e| (start..end).contains(&e.id.index)).cloned().collect();
     match log.entries(start..end, usize::MAX) {
         Ok(found) => assert_eq!(found, wanted),
-        // The power may be off; the disk does not lie otherwise.
+        // Reads may fail only with EIO, after a power loss.
         Err(error) => assert_eq!(error.raw_os_error(), Some(5), "{error}"),
     }
 }
 
-/// Operations of a session in which nothing fails.
+/// Returns the number of file operations in a fault-free session.
 fn count_operations(seed: u64) -> u64 {
     let files = FaultyFiles::new(seed);
     session(&files, &mut History::new(), seed, STEPS);
@@ -248,7 +249,7 @@ fn whatever_operation_fails_nothing_acknowledged_is_lost() {
                 if power_lost_first {
                     files.lose_power();
                 }
-                // What was seen once after opening stays, whatever the failed fsync has left.
+                // State seen after a reopen must be durable, whatever the failed fsync left behind.
                 session(&files, &mut history, seed + 1, (operation / 3 % 3) as usize * 2);
                 files.lose_power();
                 session(&files, &mut history, seed + 2, 5);
@@ -265,7 +266,7 @@ fn whenever_power_is_lost_nothing_acknowledged_is_lost() {
             let (files, mut history) = (FaultyFiles::new(seed * 1000 + operation), History::new());
             files.fail_after(operation, Fault::Power);
             session(&files, &mut history, seed, STEPS);
-            // Without this the next openings would meet a disk without power.
+            // Power-cycle the disk, or it would stay off for the next sessions.
             files.lose_power();
             for round in 1..4 {
                 files.fail_after((operation * 7 + round * 13) % 40, Fault::Power);
@@ -300,7 +301,7 @@ fn any_mixture_of_faults_over_many_restarts_loses_nothing_acknowledged() {
             files.fail_after(random.random_range(0..200), faults[random.random_range(0..4)]);
             session(&files, &mut history, seed * 100 + round, 60);
             files.fail_no_more();
-            // Otherwise the process was killed and the machine went on.
+            // Otherwise only the process crashed, and the page cache survives.
             if random.random_bool(0.5) {
                 files.lose_power();
             }

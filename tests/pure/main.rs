@@ -1,4 +1,4 @@
-//! The log, the store and the state machine without processes or a network.
+//! In-process tests of the log, the store and the state machine, without a network.
 
 mod commands;
 mod error_texts;

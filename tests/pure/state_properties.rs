@@ -1,4 +1,4 @@
-//! What makes the replicated state replicated: properties over whole logs.
+//! Property tests of state machine determinism over random logs.
 
 use base::{
     proto::{
@@ -34,7 +34,7 @@ fn compact_a_little(compactor: &mut Compactor, storage: &Storage) {
     }
 }
 
-/// What the log may hold: more than keys and leases.
+/// Generates log payloads, including membership changes and blank entries.
 fn payload() -> impl Strategy<Value = Payload> {
     let command =
         |operation| Payload::Command(Command { operation: Some(operation), ..Command::default() });
@@ -96,12 +96,12 @@ fn membership() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// To a revision that may have been, or be near.
+/// Generates a recovery to a past or nearby revision.
 fn recovery() -> impl Strategy<Value = Recovery> {
     (0..5u64, 0..90i64).prop_map(|(cluster_id, revision)| Recovery { cluster_id, revision })
 }
 
-/// Mostly one that could be.
+/// Generates a region policy, usually a valid one.
 fn account() -> impl Strategy<Value = Option<Account>> {
     let location = |(priority, location_name): (u32, &str)| Location {
         location_name: location_name.to_owned(),
@@ -149,8 +149,8 @@ fn apply(storage: &Storage, entries: &[Entry]) -> Vec<Applied> {
     machine.apply(entries.to_vec()).unwrap()
 }
 
-/// Every row of every table. Members differ in it when they have removed different amounts of
-/// compacted revisions.
+/// Returns every row of every table. This differs between members whose physical compaction has
+/// progressed differently.
 fn rows(storage: &Storage) -> Vec<(&'static str, Bytes, Bytes)> {
     let snapshot = storage.snapshot();
     let mut rows = Vec::new();
@@ -165,7 +165,7 @@ fn rows(storage: &Storage) -> Vec<(&'static str, Bytes, Bytes)> {
     rows
 }
 
-/// Everything that a client can see, as text.
+/// Dumps all client-visible state as a string.
 fn visible(storage: &Storage) -> String {
     let view = view(storage);
     let keys = view.keys();
@@ -194,7 +194,7 @@ fn everything() -> RangeRequest {
     RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() }
 }
 
-/// What changed between two revisions of the model.
+/// Returns the model's changes in revision `rev`, sorted by key.
 fn changes(model: &KeySpace, at: i64) -> Vec<(Bytes, Option<KeyValue>)> {
     let (before, after) = (model.at(at - 1), model.at(at));
     let gone = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
@@ -205,7 +205,7 @@ fn changes(model: &KeySpace, at: i64) -> Vec<(Bytes, Option<KeyValue>)> {
     changes
 }
 
-/// The same of an answer of the real one, whose events are in the order in which they were made.
+/// Converts the real store's events, which are in execution order, to the format of `changes`.
 fn told(events: &[Event], at: i64) -> Vec<(Bytes, Option<KeyValue>)> {
     let mut told: Vec<_> = events
         .iter()
@@ -309,7 +309,7 @@ proptest! {
         }
     }
 
-    /// However it came there: by the log, or by a snapshot of everything or of no more than that.
+    /// Holds whether the state came from the log, a full snapshot or a cluster-only snapshot.
     #[test]
     fn a_witness_has_what_the_cluster_knows_of_itself_and_no_more(log in log(60)) {
         let (full, witness) = (memory(), memory().limited_to(Scope::Cluster));
@@ -342,7 +342,7 @@ proptest! {
         if cleaned {
             compact_a_little(&mut Compactor::default(), &from);
         }
-        // What the receiver had before does not matter.
+        // The receiver's previous state must not matter.
         apply(&to, &tail[..tail.len().min(3)]);
         let snapshot = from.snapshot();
         let later = apply(&from, tail);

@@ -1,26 +1,27 @@
-//! The account: where the data is and which region writes, in Azure Resource Manager's words.
+//! Region policy in the format of an Azure Resource Manager (ARM) database account: the regions
+//! that store data, and the write region.
 
 use serde::{Deserialize, Serialize};
 
 use crate::wan::matrix::Matrix;
 use base::region::{self, Stand};
 
-/// ARM's bounds of bounded staleness.
+/// ARM's upper limits for bounded staleness.
 const STALENESS_PREFIX_MAX: u64 = 2_147_483_647;
 const STALENESS_SECONDS_MAX: u64 = 86_400;
 
-/// As ARM describes a database account, and the replicated policy that a cluster begins with.
+/// An ARM database account. Becomes the cluster's initial region policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Account {
-    /// By their priority, which is their place here.
+    /// Sorted by failover priority, which equals the index.
     pub(crate) locations: Vec<Location>,
     pub(crate) consistency_policy: ConsistencyPolicy,
     pub(crate) enable_automatic_failover: bool,
-    /// Not in ARM: regions whose members never vote, and serve local reads.
+    /// Orrery extension: regions whose members serve local reads and never vote.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) read_only_locations: Vec<String>,
-    /// Not in ARM either: a region with one member that votes and holds no data.
+    /// Orrery extension: the region of the witness, which votes but stores no data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) witness_location: Option<String>,
 }
@@ -37,10 +38,10 @@ pub(crate) struct Location {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ConsistencyPolicy {
     pub(crate) default_consistency_level: Level,
-    /// Writes that a read may be behind, where the level is bounded staleness.
+    /// Bounded staleness only: the maximum lag of a read, in writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) max_staleness_prefix: Option<u64>,
-    /// Seconds that a read may be behind, likewise.
+    /// Bounded staleness only: the maximum lag of a read, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) max_interval_in_seconds: Option<u64>,
 }
@@ -61,13 +62,13 @@ pub(crate) enum Error {
     #[error("{0}; --witness REGION starts one")]
     Two(region::Rejection),
     #[error(
-        "a witness in {0}: members stand there already; one that only votes is of use in a region \
-         of its own"
+        "cannot place a witness in {0}: the region already has members; a witness needs its own \
+         region"
     )]
     Witness(String),
-    #[error("region {name:?} is not known: {known}; or give a --matrix that has it")]
+    #[error("unknown region {name:?}: use one of {known}, or define it with --matrix")]
     Unknown { name: String, known: String },
-    #[error("the round trip between {0} and {1} is not known: give a --matrix that has it")]
+    #[error("unknown round-trip time between {0} and {1}: define it with --matrix")]
     RoundTrip(String, String),
     #[error(
         "BoundedStaleness needs maxStalenessPrefix (1 to {STALENESS_PREFIX_MAX}) and \
@@ -77,7 +78,7 @@ pub(crate) enum Error {
 }
 
 impl Level {
-    /// `None` for an unknown word.
+    /// Parses a level name, ignoring case. Returns `None` if it is unknown.
     pub(crate) fn parse(word: &str) -> Option<Level> {
         match word.to_ascii_lowercase().as_str() {
             "strong" => Some(Level::Strong),
@@ -99,7 +100,7 @@ impl ConsistencyPolicy {
 }
 
 impl Account {
-    /// The regions in the order of their priorities.
+    /// Creates an account from region names in priority order.
     pub(crate) fn of_regions(names: &[String]) -> Account {
         let location = |(failover_priority, name): (u32, &String)| Location {
             location_name: name.clone(),
@@ -114,12 +115,12 @@ impl Account {
         }
     }
 
-    /// By their priority.
+    /// Returns the regions that can host the leader, in priority order.
     pub(crate) fn write_regions(&self) -> Vec<String> {
         self.locations.iter().map(|location| location.location_name.clone()).collect()
     }
 
-    /// Finds all that can be wrong with it, given the known round trips and where members are.
+    /// Validates the account against the latency matrix and the member locations.
     pub(crate) fn check(&self, matrix: &Matrix, stands: &[Stand<'_>]) -> Result<(), Error> {
         let priorities =
             self.locations.iter().map(|it| (it.location_name.as_str(), it.failover_priority));
@@ -159,7 +160,8 @@ impl Account {
 }
 
 impl ConsistencyPolicy {
-    /// The flag of a member whose reads have this for their default; `None` where that is etcd's.
+    /// Returns the server flag that makes this the default read consistency, or `None` for strong
+    /// consistency, which is etcd's default.
     pub(crate) fn flag(&self) -> Option<String> {
         let level = match self.default_consistency_level {
             Level::Strong => return None,
@@ -221,7 +223,7 @@ mod tests {
         check(&[(east, 0), (west, 2), (japan, 3)], "no region has failover priority 1");
         check(
             &[(east, 0), (west, 1), ("atlantis", 2)],
-            "region \"atlantis\" is not known: centralus, ",
+            "unknown region \"atlantis\": use one of centralus, ",
         );
         check(
             &[("westus2", 0), (east, 1), ("southeastasia", 2)],

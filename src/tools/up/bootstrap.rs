@@ -1,5 +1,5 @@
-//! Telling a new cluster its account: which regions there are, and in which order they lead; and
-//! seeing to it that the leader is where the account wants it.
+//! Initializes a new cluster's region policy (regions and failover order) and moves the leader to
+//! the write region.
 
 use std::time::Duration;
 
@@ -17,29 +17,29 @@ use base::proto::{
     },
 };
 
-/// How long the leader may take to reach the write region. What has just started needs an election
-/// or two, on a machine with much else to do.
+/// Timeout for moving the leader to the write region. A freshly started cluster may need one or two
+/// elections on a busy machine.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Between two looks where the leader is.
+/// Interval between checks of the leader's region.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How the cluster's own account relates to the plan's.
+/// The outcome of initializing the region policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Account {
     Founded,
-    /// There was one: what has been changed since stays.
+    /// A policy already existed and was left unchanged.
     Kept,
-    /// Users have been made since, and this client may not look.
+    /// Authentication has been enabled, and this client cannot read the policy.
     Hidden,
-    /// Members of another server have none.
+    /// The members run another server (`--server`), which has no region policy.
     None,
 }
 
-/// Tells the cluster its account, through the first member that takes it.
+/// Sets the initial region policy through the first member that accepts it.
 ///
 /// # Errors
-/// None did; the last one's reason is told.
+/// Fails with the last member's error if no member accepts it.
 pub(super) async fn found(output: &Output, state: &State) -> anyhow::Result<Account> {
     if state.plan.server.is_some() {
         return Ok(Account::None);
@@ -56,10 +56,11 @@ pub(super) async fn found(output: &Output, state: &State) -> anyhow::Result<Acco
         client.configure(as_asked(account, true, true)).await?;
         Ok(Account::Founded)
     });
-    found.await.context("cannot tell the cluster its account")
+    found.await.context("failed to set the region policy")
 }
 
-/// Whether authentication has been enabled since, so that others than this client decide.
+/// Returns true if `status` shows that authentication has been enabled and this client lacks
+/// permission.
 pub(super) fn is_for_users(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument)
 }
@@ -78,10 +79,10 @@ fn as_asked(account: &Planned, locations: bool, failover: bool) -> RegionsConfig
     }
 }
 
-/// Tells the cluster what a change of its plan says of the account, and nothing else.
+/// Updates only the parts of the region policy that `change` modifies.
 ///
 /// # Errors
-/// It does not take that.
+/// Fails if the cluster rejects the update.
 pub(super) async fn follow(output: &Output, state: &State, change: &Change) -> anyhow::Result<()> {
     let (before, after) = (&state.plan.account, &change.plan.account);
     let failover = before.enable_automatic_failover != after.enable_automatic_failover;
@@ -92,15 +93,14 @@ pub(super) async fn follow(output: &Output, state: &State, change: &Change) -> a
     let told = output.by_any(state, async |channel| {
         Ok(RegionsClient::new(channel).configure(request.clone()).await?)
     });
-    told.await.context("cannot tell the cluster its account").map(drop)
+    told.await.context("failed to set the region policy").map(drop)
 }
 
-/// Brings the leader to the write region, to a member that stays, and returns that region. By
-/// itself it would go there only once it has seen the members there in good health for some
-/// seconds.
+/// Transfers leadership to a remaining member in the write region, and returns that region.
+/// Automatic placement would first wait until those members had been healthy for several seconds.
 ///
 /// # Errors
-/// It is not there in time.
+/// Fails if the leader is not in the write region within `PLACE_TIMEOUT`.
 pub(super) async fn place(output: &Output, state: &State) -> anyhow::Result<String> {
     let placed = async {
         loop {
@@ -111,7 +111,7 @@ pub(super) async fn place(output: &Output, state: &State) -> anyhow::Result<Stri
                 if leader.is_some_and(|it| it.region == write && !state.is_leaving(&it.name)) {
                     return write.to_owned();
                 }
-                // The leader itself says what is in the way, in its log.
+                // The leader logs the reason for a failed transfer.
                 let _ = hand_over(output, state, &shown, write).await;
             }
             sleep(PAUSE).await;
@@ -121,7 +121,7 @@ pub(super) async fn place(output: &Output, state: &State) -> anyhow::Result<Stri
     timeout(PLACE_TIMEOUT, placed).await.with_context(about)
 }
 
-/// The state with the priorities that regions have now: people may have changed them since.
+/// Returns `state` with the cluster's current region priorities, which operators may have changed.
 pub(crate) async fn as_it_leads(output: &Output, state: State) -> State {
     let shown = match state.plan.server {
         None => output.by_any(&state, show).await.ok(),
@@ -146,7 +146,7 @@ fn write_region(account: &Shared) -> &str {
     online.map_or("", |location| &location.location_name)
 }
 
-/// Tells the leader to hand over to a voter of this region.
+/// Transfers leadership to a voter in `region`.
 async fn hand_over(
     output: &Output,
     state: &State,
@@ -154,16 +154,16 @@ async fn hand_over(
     region: &str,
 ) -> anyhow::Result<()> {
     let leader = shown.members.iter().find(|member| member.id == shown.leader);
-    let leader = leader.context("there is no leader")?;
+    let leader = leader.context("no leader")?;
     let mut members = shown.members.iter();
     let can_lead = |it: &&RegionMember| {
         it.region == region && !it.is_learner && it.connected && !state.is_leaving(&it.name)
     };
     let target = members.find(can_lead);
-    let request = MoveLeaderRequest { target_id: target.context("no member is there")?.id };
+    let request = MoveLeaderRequest { target_id: target.context("no eligible member")?.id };
     let endpoints = state.endpoints(&leader.region);
     let endpoint = endpoints.iter().find(|endpoint| endpoint.member == leader.name);
-    let channel = output.connect(&endpoint.context("it is not ours")?.url).await?;
+    let channel = output.connect(&endpoint.context("unknown leader")?.url).await?;
     MaintenanceClient::new(channel).move_leader(request).await?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A new plan for an existing cluster: what can be changed, and what the cluster is meanwhile.
+//! Reconfiguration of an existing cluster: validates the new plan and computes the intermediate
+//! states.
 
 use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -9,17 +10,18 @@ use super::{
 };
 use crate::cluster_dir::State;
 
-/// What a cluster is being changed into.
+/// A reconfiguration in progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Change {
     pub(crate) plan: Plan,
-    /// The account gets the plan's locations; otherwise they stay as people have set them since.
+    /// Whether to overwrite the region policy's locations with the plan's. If false, changes made
+    /// by operators are preserved.
     pub(crate) moves_locations: bool,
 }
 
 impl State {
-    /// What the cluster is, or should become.
+    /// Returns the target plan of the pending change, or else the current plan.
     pub(crate) fn goal(&self) -> &Plan {
         self.change.as_ref().map_or(&self.plan, |change| &change.plan)
     }
@@ -28,12 +30,14 @@ impl State {
         self.joining.iter().any(|joining| joining == member)
     }
 
-    /// A member that was added by other means stays.
+    /// Returns true if the pending change removes `member`. Members added outside `orrery up` are
+    /// never removed.
     pub(crate) fn is_leaving(&self, member: &str) -> bool {
         has(&self.plan, member) && !has(self.goal(), member)
     }
 
-    /// Regions with members that are there and stay, which must serve whatever else happens.
+    /// Returns the regions with a member that is neither joining nor leaving. These must stay
+    /// available throughout the change.
     pub(super) fn steady_regions(&self) -> Vec<String> {
         let with = |is_steady: &dyn Fn(&Seat) -> bool| {
             let has = |region: &String| {
@@ -43,27 +47,27 @@ impl State {
         };
         let is_there = |seat: &Seat| seat.role != Role::Witness && !self.is_joining(&seat.name);
         match with(&|seat| is_there(seat) && !self.is_leaving(&seat.name)) {
-            // All are replaced.
+            // Every member is being replaced.
             steady if steady.is_empty() => with(&is_there),
             steady => steady,
         }
     }
 
-    /// The number in the name of a member's certificate.
+    /// Returns the number in the name of a member's peer certificate.
     pub(crate) fn certificate(&self, at: usize) -> usize {
         self.certificates.get(at).copied().unwrap_or(at)
     }
 
-    /// Ports that nothing here has, running or not.
+    /// Allocates ports not assigned to any process of this cluster, running or stopped.
     pub(super) fn more_ports(&self, count: usize, first: Option<u16>) -> anyhow::Result<Vec<u16>> {
         let servers = self.kubernetes.iter().flat_map(Plane::ports);
         self.ports.more(count, first, servers)
     }
 
-    /// The beginning of a change: members that join are there next to those that leave.
+    /// Returns the initial state of a change, which contains both joining and leaving members.
     ///
     /// # Errors
-    /// It can't be made of this cluster, or there are not enough ports.
+    /// Fails if the change is not supported or there are not enough free ports.
     pub(super) fn towards(&self, wanted: &Plan, port: Option<u16>) -> anyhow::Result<State> {
         let goal = self.goal();
         check(&self.plan, wanted)?;
@@ -88,20 +92,21 @@ impl State {
         Ok(state)
     }
 
-    /// After a member has left.
+    /// Returns the state after `member` has been removed.
     pub(super) fn without(&self, member: &str) -> State {
         let mut plan = self.plan.clone();
         plan.members.retain(|seat| seat.name != member);
         self.with_plan(plan, || 0)
     }
 
-    /// After the change, when only the members that stay are left.
+    /// Returns the state after the change has completed.
     pub(super) fn changed(&self) -> State {
         let state = self.with_plan(self.goal().clone(), || 0);
         State { change: None, ..state }
     }
 
-    /// Members that were there before keep ports and certificate; the others get new ones.
+    /// Switches to `plan`. Existing members keep their ports and certificates; new members get
+    /// unused ones.
     fn with_plan(&self, plan: Plan, next: impl FnMut() -> u16) -> State {
         let ports = self.ports.carried(&self.plan.members, &self.plan.regions(), &plan, next);
         let before = |seat: &Seat| {
@@ -121,33 +126,33 @@ fn has(plan: &Plan, member: &str) -> bool {
     plan.members.iter().any(|seat| seat.name == member)
 }
 
-/// Refuses to change what is fixed for as long as the cluster lives.
+/// Rejects changes to properties that are fixed for the lifetime of the cluster.
 fn check(plan: &Plan, wanted: &Plan) -> anyhow::Result<()> {
     ensure!(
         plan.cluster == wanted.cluster,
-        "the cluster there is {}, and can't become {}: its name is in all certificates; orrery down \
-         first, or choose another --output",
+        "cannot rename cluster {} to {}: the name is in all certificates; run orrery down first, \
+         or use another --output",
         plan.cluster,
         wanted.cluster
     );
     ensure!(
         plan.server == wanted.server,
-        "--server can't be changed: another program wrote the data there; orrery down first, or choose \
-         another --output"
+        "cannot change --server: the data was written by a different binary; run orrery down \
+         first, or use another --output"
     );
     if let Some((one, other)) = plan.matrix.contradiction(&wanted.matrix) {
         let ms = |plan: &Plan| plan.matrix.round_trip(one, other).unwrap_or_default().as_secs_f64();
         bail!(
-            "the matrix says {} ms between {one} and {other}, and the cluster runs with {} ms; \
-             orrery down first, or choose another --output",
+            "the matrix has {} ms between {one} and {other}, but the cluster uses {} ms; run \
+             orrery down first, or use another --output",
             ms(wanted) * 1000.0,
             ms(plan) * 1000.0
         );
     }
     ensure!(
         plan.account.consistency_policy == wanted.account.consistency_policy,
-        "consistencyPolicy can't be changed while members run, which have it as a flag; orrery down \
-         first, or choose another --output"
+        "cannot change consistencyPolicy: it is a flag of the running members; run orrery down \
+         first, or use another --output"
     );
     let is_other = |new: &&Seat| {
         let mut members = plan.members.iter();
@@ -155,16 +160,16 @@ fn check(plan: &Plan, wanted: &Plan) -> anyhow::Result<()> {
     };
     if let Some(seat) = wanted.members.iter().find(is_other) {
         bail!(
-            "members in {} can't begin or cease to vote or to hold data: change the cluster to one \
-             without that region first, then to one that has it again",
+            "cannot change the role of members in {}: remove the region first, then add it back \
+             with the new role",
             seat.region
         );
     }
     Ok(())
 }
 
-/// What would be left without a majority, as a sentence; `None` when all is well. Each voter comes
-/// with whether it takes part now.
+/// Returns an error message if the change would lose quorum. `voters` pairs each voter's name with
+/// whether it is currently reachable.
 pub(super) fn lost_majority(state: &State, voters: &[(String, bool)]) -> Option<String> {
     let staying = voters.iter().filter(|(name, _)| !state.is_leaving(name));
     let (able, unable): (Vec<_>, Vec<_>) = staying.partition(|(_, is_able)| *is_able);
@@ -176,8 +181,8 @@ pub(super) fn lost_majority(state: &State, voters: &[(String, bool)]) -> Option<
     let names: Vec<&str> = unable.iter().map(|(name, _)| name.as_str()).collect();
     (able * 2 <= all).then(|| {
         format!(
-            "{able} of the {all} members that are to stay would take part, no majority: {} can't be \
-             reached; nothing was changed",
+            "only {able} of the {all} remaining voters would be available, which is not a \
+             quorum: cannot reach {}; nothing was changed",
             names.join(", ")
         )
     })

@@ -1,5 +1,5 @@
-//! `up --compose`: the same members and the same network as containers of a compose project. They
-//! share the directory, by the same paths, so the flags are those of processes but for addresses.
+//! `up --compose`: runs the members and the WAN emulator as Docker Compose containers. The cluster
+//! directory is mounted at its host path, so flags differ from process mode only in addresses.
 
 use std::{
     ffi::OsString,
@@ -18,36 +18,36 @@ use crate::{
     detached::program,
 };
 
-/// The base of the image where this machine's own release is not known to have one.
+/// Base image for hosts whose OS release has no known image.
 const BASE: &str = "debian:bookworm-slim";
 
-/// Where the program is in the image.
+/// Path of the binary inside the image.
 const PROGRAM: &str = "/usr/local/bin/orrery";
 
-/// Between two looks whether containers still run, each of which starts a program.
+/// Interval between container liveness checks. Each check spawns a process.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A service of the project.
+/// A Compose service.
 struct Service {
     name: String,
     arguments: Vec<OsString>,
     proxy: Option<String>,
-    /// The same inside and on 127.0.0.1.
+    /// Published on 127.0.0.1 under the same port numbers.
     ports: Vec<u16>,
-    /// What it writes to; everything else is read-only for it.
+    /// The only directory mounted writable.
     own: String,
 }
 
-/// Whether everything that this takes is there.
+/// Checks that Docker and Compose are available.
 ///
 /// # Errors
-/// Says what is missing.
+/// Fails with a message that names the missing component.
 pub(super) fn check() -> anyhow::Result<()> {
-    engine(["version", "--format={{.Server.Version}}"]).context("--compose needs an engine")?;
+    engine(["version", "--format={{.Server.Version}}"]).context("--compose requires Docker")?;
     compose().context("--compose").map(drop)
 }
 
-/// The engine's plugin, or the program that there was before it.
+/// Returns a `docker compose` command, falling back to the legacy `docker-compose`.
 fn compose() -> anyhow::Result<Command> {
     if engine(["compose", "version"]).is_ok() {
         let mut command = Command::new("docker");
@@ -57,11 +57,11 @@ fn compose() -> anyhow::Result<Command> {
     let is_there = said(Command::new("docker-compose").arg("version")).is_ok();
     match is_there {
         true => Ok(Command::new("docker-compose")),
-        false => bail!("there is neither `docker compose` nor docker-compose"),
+        false => bail!("neither `docker compose` nor docker-compose was found"),
     }
 }
 
-/// The same for this project.
+/// Returns a Compose command for this cluster's project.
 fn project(output: &Output, state: &State) -> anyhow::Result<Command> {
     let mut command = compose()?;
     command.arg("--project-name").arg(&state.deployment);
@@ -69,12 +69,12 @@ fn project(output: &Output, state: &State) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// What a container of the project is called.
+/// Returns the container that runs service `name`.
 pub(super) fn container(state: &State, name: &str) -> Container {
     Container { container: format!("{}-{name}", state.deployment) }
 }
 
-/// Starts these, and leaves the others alone.
+/// Starts the named services without touching the others.
 pub(super) fn start(output: &Output, state: &State, names: &[String]) -> anyhow::Result<()> {
     if names.is_empty() {
         return Ok(());
@@ -97,8 +97,8 @@ pub(super) fn start(output: &Output, state: &State, names: &[String]) -> anyhow:
     said(&mut command).map(drop)
 }
 
-/// Gives the network ports on 127.0.0.1 for members that join. It restarts for that, so connections
-/// between regions are made again.
+/// Recreates the WAN emulator's container to publish ports on 127.0.0.1 for joining members. This
+/// resets all inter-region connections.
 pub(super) fn renew_network(output: &Output, state: &State) -> anyhow::Result<()> {
     output.write(cluster_dir::COMPOSE, &file(output, state)?)?;
     let mut command = project(output, state)?;
@@ -106,46 +106,46 @@ pub(super) fn renew_network(output: &Output, state: &State) -> anyhow::Result<()
     said(&mut command).map(drop)
 }
 
-/// Ends all containers, and leaves no trace of them in the engine.
+/// Stops and removes all containers and the image.
 pub(crate) fn down(output: &Output, state: &State) -> anyhow::Result<()> {
     let mut command = project(output, state)?;
     said(command.args(["down", "--timeout=30", "--remove-orphans"]))?;
-    // Something else may still use it.
+    // The image may still be in use elsewhere.
     let _ = engine(["image", "rm", state.deployment.as_str()]);
     Ok(())
 }
 
-/// Returns when one of these has ended, with what it said.
+/// Waits until one of the named containers exits, and returns an error with its last log line.
 pub(super) async fn one_ends(output: &Output, state: &State, names: &[String]) -> anyhow::Error {
     loop {
         sleep(LOOK).await;
         for name in names {
             if matches!(output.running(name), Ok(None)) && !state.is_leaving(name) {
                 let said = container(state, name).last_words();
-                return anyhow!("{name} ended at its start: {}", launch::last_line(&said));
+                return anyhow!("{name} exited during startup: {}", launch::last_line(&said));
             }
         }
     }
 }
 
-/// An image with the program that runs now, on the base that it was most likely made for.
+/// Builds an image containing the current binary, on the base image it was most likely built for.
 fn build(output: &Output, state: &State) -> anyhow::Result<()> {
     let folder = output.path(cluster_dir::IMAGE);
     let about = || folder.display().to_string();
     fs::create_dir_all(&folder).with_context(about)?;
     let copy = folder.join("orrery");
     fs::copy(program(), &copy).with_context(about)?;
-    // Most of it may be debug information, which no container needs.
+    // Debug info can be most of the binary, and containers do not need it.
     let _ = said(Command::new("strip").arg("--strip-debug").arg(&copy));
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     let text = format!("FROM {}\nCOPY orrery {PROGRAM}\n", base(&release));
     output.write(format!("{}/Dockerfile", cluster_dir::IMAGE), &text)?;
     let arguments = ["build", "--quiet", "--tag", state.deployment.as_str()].map(OsString::from);
     let built = engine(arguments.into_iter().chain([folder.clone().into_os_string()]));
-    built.context("cannot make the image").map(drop)
+    built.context("failed to build the image").map(drop)
 }
 
-/// The image of this machine's release, which has the same libraries.
+/// Returns the image of the host's OS release, which has the same shared libraries.
 fn base(release: &str) -> String {
     let value = |name: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -178,12 +178,12 @@ fn services(output: &Output, state: &State) -> Vec<Service> {
     std::iter::once(network).chain(members).collect()
 }
 
-/// The project, as a person would write it.
+/// Renders a human-readable Compose file.
 fn file(output: &Output, state: &State) -> anyhow::Result<String> {
-    let dir = output.dir().to_str().context("--output is not valid text")?;
+    let dir = output.dir().to_str().context("--output is not valid UTF-8")?;
     let owner = fs::metadata(dir).with_context(|| dir.to_owned())?;
     let owner = format!("{}:{}", owner.uid(), owner.gid());
-    let mut text = String::from("# Made by orrery up --compose.\nservices:\n");
+    let mut text = String::from("# Generated by orrery up --compose.\nservices:\n");
     for service in services(output, state) {
         text.push_str(&service.text(dir, &state.deployment, &owner));
     }
@@ -224,7 +224,7 @@ impl Service {
     }
 }
 
-/// Quoted, so that YAML and compose take any text literally.
+/// Quotes `text` so that neither YAML nor Compose interprets it.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string().replace('$', "$$")
 }

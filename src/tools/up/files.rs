@@ -1,4 +1,4 @@
-//! What `up` writes besides certificates and data.
+//! Writes the state, topology, endpoint and environment files in the cluster directory.
 
 use serde::Serialize;
 
@@ -10,10 +10,10 @@ use crate::{
     wan::topology::{Region, Relay, Seat, Topology},
 };
 
-/// The name that an account in Cosmos DB would have had.
+/// Appended to the cluster name to form the equivalent Cosmos DB account name.
 const ACCOUNT_SUFFIX: &str = "k8s";
 
-/// `endpoints.json`: where clients in each region connect.
+/// `endpoints.json`: the client endpoints for each region.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Endpoints<'a> {
@@ -28,7 +28,7 @@ struct Endpoints<'a> {
 #[serde(rename_all = "camelCase")]
 struct RegionEndpoints {
     region: String,
-    /// An HTTP proxy that knows `NAME.REGION.CLUSTER.test`.
+    /// An HTTP proxy that resolves `NAME.REGION.CLUSTER.test`.
     proxy: String,
     endpoints: Vec<Endpoint>,
 }
@@ -44,8 +44,8 @@ struct MemberEndpoints<'a> {
     peer: String,
 }
 
-/// The state comes first: a directory that has it was made by `up`. A model makes `apimodel.json`,
-/// which the cluster then keeps.
+/// Writes all files. The state file goes first because it marks the directory as created by `up`.
+/// `apimodel.json` is rewritten only if `model` is given.
 pub(super) fn write(output: &Output, state: &State, model: Option<&Model>) -> anyhow::Result<()> {
     output.write_json(STATE, state)?;
     output.write_json(TOPOLOGY, &topology(state))?;
@@ -54,13 +54,13 @@ pub(super) fn write(output: &Output, state: &State, model: Option<&Model>) -> an
     if let Some(model) = model {
         let goal = state.goal();
         let filled_in = model.filled_in(&goal.cluster, goal.api_servers(), &goal.account);
-        // It may have passwords that have no meaning here.
+        // The model may contain passwords, although Orrery does not use them.
         output.write_secret_json(API_MODEL, &filled_in)?;
     }
     Ok(())
 }
 
-/// What the network has to play.
+/// Returns the topology for the WAN emulator.
 pub(super) fn topology(state: &State) -> Topology {
     let State { plan, ports, .. } = state;
     let local = |port: u16| (state.address(), port).into();
@@ -77,7 +77,7 @@ pub(super) fn topology(state: &State) -> Topology {
         name: seat.name.clone(),
         region: seat.region.clone(),
         zone: seat.zone.clone(),
-        // A container is known by its service's name.
+        // Containers are addressed by service name.
         host: if state.is_contained { seat.name.clone() } else { "127.0.0.1".to_owned() },
     };
     Topology {
@@ -117,18 +117,19 @@ fn endpoints(state: &State) -> Endpoints<'_> {
     }
 }
 
-/// What the articles' lines of etcdctl leave out. Nothing else: etcdctl refuses a variable together
-/// with its flag.
+/// Renders the environment file. It sets only the option that the etcdctl commands in the
+/// aks-engine articles omit, because etcdctl rejects an environment variable combined with its
+/// flag.
 fn environment(output: &Output) -> String {
     let authority = output.path("ca.crt").display().to_string();
     format!(
-        "# What etcdctl needs beside --cert, --key and --endpoints.\n\
-         export ETCDCTL_CACERT={}\n",
+        "# Environment for etcdctl; also pass --cert, --key and --endpoints.\nexport \
+         ETCDCTL_CACERT={}\n",
         quoted(&authority)
     )
 }
 
-/// As one word of a shell.
+/// Quotes `text` as a single shell word.
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }

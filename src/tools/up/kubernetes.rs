@@ -1,9 +1,10 @@
-//! `orrery up --kubernetes`: a control plane on the members, with nodes simulated by kwok.
+//! `orrery up --kubernetes`: runs a Kubernetes control plane on the cluster, with nodes simulated
+//! by kwok.
 //!
-//! Its masters, which is aks-engine's word for machines with an API server, are spread over the
-//! regions in the order of their priorities. What runs on a master talks to its own API server, and
-//! that one to members of its own region: nothing of it crosses from region to region, and all of
-//! it is lost with its region.
+//! Masters (aks-engine's term for API server hosts) are spread over the regions in priority order.
+//! Each component talks only to its master's API server, which talks only to members in the same
+//! region. Control plane traffic therefore never crosses regions, and a master fails together with
+//! its region.
 
 mod arguments;
 mod binaries;
@@ -33,16 +34,16 @@ use crate::{
     wan::fault::{Part, Spot},
 };
 
-/// Controller managers, schedulers and kwoks: one of each works, another takes its place.
+/// Replicas of the controller manager, scheduler and kwok: one active, one standby.
 const CONTROLLERS: usize = 2;
 
-/// More API servers than this are no use on one machine.
+/// Maximum number of API servers. More are not useful on one machine.
 const MASTERS_MAX: u64 = 15;
 
-/// How long programs may take to stop.
+/// Grace period for stopping a component.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What was made once, and stays.
+/// The control plane's layout, persisted in the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plane {
     programs: Programs,
@@ -52,15 +53,15 @@ pub(crate) struct Plane {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Master {
-    /// The region's with a number.
+    /// `REGION-N`.
     name: String,
     region: String,
     zone: String,
-    /// The API server's.
+    /// The API server's port.
     port: u16,
 }
 
-/// A program on a master.
+/// A control plane process on one master.
 #[derive(Clone, Copy, Debug)]
 struct Component<'a> {
     program: Program,
@@ -78,7 +79,7 @@ impl Master {
 }
 
 impl Component<'_> {
-    /// The name of its process.
+    /// Returns the process name.
     fn name(&self) -> String {
         format!("{}-{}", self.program.name(), self.master.name)
     }
@@ -94,7 +95,7 @@ impl Plane {
         servers.chain(controllers)
     }
 
-    /// Those of its API servers.
+    /// Returns the API server ports.
     pub(super) fn ports(&self) -> impl Iterator<Item = u16> {
         self.masters.iter().map(|master| master.port)
     }
@@ -103,7 +104,7 @@ impl Plane {
         self.components().map(|component| component.name()).collect()
     }
 
-    /// Those in a part of the network.
+    /// Returns the names of the processes located in `part` of the network.
     pub(crate) fn processes_in(&self, part: &Part) -> Vec<String> {
         let inside = self.components().filter(|it| part.has(&it.master.spot()));
         inside.map(|component| component.name()).collect()
@@ -113,7 +114,7 @@ impl Plane {
         self.programs.path(Program::Kubectl)
     }
 
-    /// Whether API servers that do not run could have their ports.
+    /// Checks that the ports of stopped API servers are free.
     fn check_ports(&self, output: &Output) -> anyhow::Result<()> {
         let servers = self.components().filter(|it| it.program == Program::ApiServer);
         for component in servers {
@@ -127,19 +128,20 @@ impl Plane {
     }
 }
 
-/// A control plane that is to run, as far as that is known before there is a cluster for it.
+/// Control plane settings, validated before the cluster is started.
 pub(super) struct Prepared {
     programs: Programs,
     pools: Vec<Pool>,
     port: Option<u16>,
-    /// There is no cluster yet, and if the control plane fails there will be none.
+    /// This run creates the cluster, and removes it again if the control plane fails.
     is_first: bool,
 }
 
-/// `None` if no control plane is asked for and there is none.
+/// Validates the control plane settings. Returns `None` if no control plane exists or is requested.
 ///
 /// # Errors
-/// Programs are missing, or the description makes no sense. Nothing has been started or written.
+/// Fails if binaries are missing or the API model is invalid. Nothing has been started or written
+/// at that point.
 pub(super) fn prepare(
     arguments: &Arguments,
     output: &Output,
@@ -148,21 +150,21 @@ pub(super) fn prepare(
     let state = output.state()?;
     ensure!(
         !arguments.kubernetes || !state.as_ref().is_some_and(|state| state.is_contained),
-        "--kubernetes: the cluster in {} is one of containers",
+        "--kubernetes is not supported: the cluster in {} runs in containers",
         output.dir().display()
     );
     let (is_first, port) = (state.is_none(), arguments.port);
     let folder = arguments.kubernetes_programs.as_deref();
     let model = arguments.api_model.as_deref().map(plan::read);
     if let Some(Plane { programs, pools, .. }) = state.and_then(|state| state.kubernetes) {
-        // A file that can't be read is refused elsewhere.
+        // An unreadable API model is reported elsewhere.
         if let Some(Ok(model)) = model
             && pools::are_described(&model.document)
         {
             ensure!(
                 pools::of(&model.document, &Log::silent()).context("apimodel")? == pools,
-                "agentPoolProfiles can't be changed while there is a control plane; orrery down first, \
-                 or choose another --output"
+                "cannot change agentPoolProfiles of an existing control plane; run orrery down \
+                 first, or use another --output"
             );
         }
         let is_known = folder.is_none() && programs.are_there();
@@ -170,9 +172,9 @@ pub(super) fn prepare(
         return Ok(Some(Prepared { programs, pools, port, is_first }));
     }
     if !arguments.kubernetes {
-        // A file that can't be read is refused elsewhere.
+        // An unreadable API model is reported elsewhere.
         if model.is_some_and(|it| it.is_ok_and(|it| pools::are_described(&it.document))) {
-            log.warn("apimodel: agentPoolProfiles has no meaning without --kubernetes");
+            log.warn("apimodel: agentPoolProfiles is ignored without --kubernetes");
         }
         return Ok(None);
     }
@@ -181,7 +183,7 @@ pub(super) fn prepare(
     let servers = model.as_ref().and_then(|model| model.api_servers).unwrap_or_default();
     ensure!(
         servers <= MASTERS_MAX,
-        "masterProfile.count: {servers} API servers are more than {MASTERS_MAX}"
+        "masterProfile.count: {servers} exceeds the limit of {MASTERS_MAX} API servers"
     );
     let document = match model {
         Some(model) => Some(model.document),
@@ -192,12 +194,12 @@ pub(super) fn prepare(
 }
 
 impl Prepared {
-    /// Starts what is missing of it on a running cluster, and waits until all nodes are Ready.
+    /// Starts the missing components on a running cluster, and waits until all nodes are Ready.
     pub(super) fn up(self, output: &Output, state: State, log: &Log) -> anyhow::Result<State> {
         let is_first = self.is_first;
         let started = self.start(output, state, log);
         if started.is_err() && is_first {
-            // A cluster that has never been whole leaves nothing behind.
+            // Clean up a cluster that never fully started.
             let _ = down::down(output, false);
         }
         started
@@ -219,14 +221,14 @@ impl Prepared {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let started = runtime.block_on(start::start(output, &state, &plane, log));
         if started.is_err() && before.kubernetes.is_none() {
-            // A control plane that never came up leaves nothing behind either.
+            // Clean up a control plane that never came up.
             let _ = remove(output, &state);
             output.write_json(STATE, &before)?;
         }
         started.map(|()| state)
     }
 
-    /// Existing masters keep their ports.
+    /// Lays out the control plane. Existing masters keep their ports.
     fn plane(self, state: &State) -> anyhow::Result<Plane> {
         let mut masters = masters(&state.plan);
         let known = state.kubernetes.iter().flat_map(|plane| &plane.masters);
@@ -239,7 +241,7 @@ impl Prepared {
     }
 }
 
-/// Stops all of it. Returns how many ran, and how many of those had to be killed.
+/// Stops all components. Returns how many were running, and how many of those had to be killed.
 pub(crate) fn stop_all(
     output: &Output,
     state: &State,
@@ -258,7 +260,7 @@ fn stop_these(
     Ok((running.len(), stop(&running, patience)))
 }
 
-/// One region after the other gets one; in a region, it goes next to one member after the other.
+/// Assigns masters round-robin to regions, and within a region to the zones of its members.
 fn masters(plan: &Plan) -> Vec<Master> {
     let seats = |region: &String| -> Vec<&Seat> {
         plan.members.iter().filter(|seat| seat.region == *region).collect()
@@ -274,7 +276,7 @@ fn masters(plan: &Plan) -> Vec<Master> {
     (0..plan.api_servers().min(MASTERS_MAX) as usize).filter_map(master).collect()
 }
 
-/// The line of the articles, for a person's shell.
+/// Returns the `kubectl` command from the aks-engine articles, for the "Next steps" output.
 pub(super) fn next_step(dir: &Path, state: &State) -> String {
     let first = state.kubernetes.as_ref().and_then(|plane| Some((plane, plane.masters.first()?)));
     let Some((plane, master)) = first else { return String::new() };
@@ -309,7 +311,7 @@ mod tests {
         check("", Some(5), &five);
         let zones = [("eastus-0", "1"), ("eastus-1", "2"), ("eastus-2", "3"), ("eastus-3", "1")];
         check("--regions eastus", Some(4), &zones);
-        // A witness serves no clients, so an API server has nothing to ask there.
+        // A witness serves no clients, so its region gets no API server.
         let witness = "--regions eastus,westeurope --witness uksouth";
         check(witness, None, &[("eastus-0", "1"), ("westeurope-0", "1")]);
     }

@@ -1,4 +1,4 @@
-//! Starting what is not running, and waiting until it serves.
+//! Starts stopped processes and waits until the cluster serves requests.
 
 use std::{
     ffi::OsString,
@@ -26,26 +26,26 @@ use crate::{
 };
 use base::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, kv_client::KvClient};
 
-/// How long a start may take in all: elections between the farthest regions, on a machine with much
-/// else to do.
+/// Overall startup timeout. Allows for elections between the most distant regions on a busy
+/// machine.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A write between the farthest regions takes half a second.
+/// Timeout for a test write, which takes 0.5 s between the most distant regions.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two attempts, and between two looks whether processes still run.
+/// Interval between retries and between process liveness checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long processes of a start that failed may take to stop.
+/// Grace period for stopping processes after a failed start.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many bytes at the end of an ended process's log are looked at.
+/// Size of the log tail that is searched after a process exits.
 const LOG_TAIL_BYTES: usize = 16 << 10;
 
-/// What one run of `up` starts.
+/// Starts and tracks the processes of one `up` run.
 #[derive(Default)]
 pub(crate) struct Started {
-    /// How many others run already.
+    /// Number of processes that were already running.
     pub(crate) running: usize,
     missing: Vec<String>,
     children: Vec<(String, Child)>,
@@ -53,8 +53,8 @@ pub(crate) struct Started {
 }
 
 impl Started {
-    /// Finds which of the processes that are meant run already. The others must be able to have
-    /// their ports.
+    /// Determines which processes matching `filter` need to be started, and checks that their ports
+    /// are free.
     pub(crate) fn find(
         &mut self,
         output: &Output,
@@ -62,13 +62,13 @@ impl Started {
         is_meant: impl Fn(&str) -> bool,
     ) -> anyhow::Result<()> {
         for (at, name) in state.processes().enumerate().filter(|(_, name)| is_meant(name)) {
-            // A joining member that has never started is started when the cluster takes it in.
+            // A new member is started only after it has been added to the cluster.
             let is_expected =
                 state.is_joining(name) && !output.path(cluster_dir::DATA).join(name).exists();
             if output.running(name)?.is_some() {
                 self.running += 1;
             } else if !is_expected {
-                // The network is the first.
+                // Index 0 is the WAN emulator.
                 state.ports.check(&state.plan, at.checked_sub(1))?;
                 self.missing.push(name.to_owned());
             }
@@ -92,7 +92,7 @@ impl Started {
         Ok(())
     }
 
-    /// Waits until a write through each of these regions works; returns how long each then takes.
+    /// Waits until a write succeeds in each of `regions`. Returns the write latencies.
     pub(crate) async fn wait(
         &mut self,
         output: &Output,
@@ -107,7 +107,7 @@ impl Started {
             ready = timeout(START_TIMEOUT, ready) => match ready {
                 Ok(ready) => ready,
                 Err(_) => bail!(
-                    "no write through every region within {START_TIMEOUT:?}; {}",
+                    "timed out after {START_TIMEOUT:?} waiting for a write in every region; {}",
                     said(output, state)
                 ),
             },
@@ -119,12 +119,12 @@ impl Started {
         }
     }
 
-    /// Stops what this run has started, and nothing else.
+    /// Stops only the processes that this run started.
     pub(crate) fn stop(&mut self, output: &Output) {
         let containers = self.containers.iter().filter_map(|name| output.running(name).ok()?);
         stop(&containers.collect::<Vec<_>>(), STOP_TIMEOUT);
         for (_, child) in &mut self.children {
-            // The process id of one that has ended may be another's by now.
+            // The PID of an exited process may have been reused.
             if matches!(child.try_wait(), Ok(None)) {
                 let pid = nix::unistd::Pid::from_raw(child.id() as i32);
                 let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
@@ -141,7 +141,7 @@ impl Started {
     }
 }
 
-/// Starts a member; returns its process if it is a child of this one.
+/// Starts a member. Returns the child process, or `None` for a container.
 pub(super) fn start(output: &Output, state: &State, name: &str) -> anyhow::Result<Option<Child>> {
     match state.is_contained {
         true => compose::start(output, state, &[name.to_owned()]).map(|()| None),
@@ -150,10 +150,10 @@ pub(super) fn start(output: &Output, state: &State, name: &str) -> anyhow::Resul
 }
 
 pub(super) fn ended_early(output: &Output, name: &str, status: ExitStatus) -> anyhow::Error {
-    anyhow!("{name} ended at its start ({status}): {}", last_words(&output.log(name)))
+    anyhow!("{name} exited during startup ({status}): {}", last_words(&output.log(name)))
 }
 
-/// What the network or a member is called with.
+/// Returns the command-line arguments of a member or of the WAN emulator.
 pub(super) fn arguments(output: &Output, state: &State, name: &str) -> Vec<OsString> {
     let member = state.plan.members.iter().position(|seat| seat.name == name);
     match member {
@@ -168,12 +168,12 @@ fn spawn(output: &Output, state: &State, name: &str) -> anyhow::Result<Child> {
     if let Some(proxy) = proxy(state, name) {
         command.env("HTTPS_PROXY", proxy);
     }
-    // The socket of faults has a short name from here.
+    // Keeps the path of the control socket short.
     command.current_dir(output.dir());
     command.spawn().with_context(|| name.to_owned())
 }
 
-/// How a member reaches the others: as itself, through its region's proxy.
+/// Returns the URL of the member's regional proxy. The user name identifies the member.
 pub(super) fn proxy(state: &State, name: &str) -> Option<String> {
     let seat = state.plan.members.iter().find(|seat| seat.name == name)?;
     let at = state.plan.regions().iter().position(|region| *region == seat.region)?;
@@ -188,7 +188,7 @@ fn network_arguments(output: &Output) -> Vec<OsString> {
 fn member_arguments(output: &Output, state: &State, at: usize) -> Vec<OsString> {
     let Plan { members, .. } = &state.plan;
     let seat = &members[at];
-    // A member that joins finds itself in a list of those that are there.
+    // `--initial-cluster` lists the existing members plus this one.
     let is_there = |other: &usize| *other == at || !state.is_joining(&members[*other].name);
     let all = (0..members.len()).filter(is_there);
     let all = all.map(|at| format!("{}={}", members[at].name, state.peer_url(at)));
@@ -229,8 +229,8 @@ fn member_arguments(output: &Output, state: &State, at: usize) -> Vec<OsString> 
     joined.chain(own).collect()
 }
 
-/// Flags for this program's members alone; an etcd is told its timing instead, which our members
-/// find out by themselves.
+/// Returns the flags that differ between Orrery and etcd. etcd needs explicit Raft timing, which
+/// Orrery tunes automatically.
 fn own_flags(state: &State, seat: &Seat) -> Vec<String> {
     if state.plan.server.is_some() {
         let (heartbeat, election) = state.plan.timing();
@@ -240,7 +240,7 @@ fn own_flags(state: &State, seat: &Seat) -> Vec<String> {
     let labels = [format!("--region={}", seat.region), format!("--zone={}", seat.zone)];
     let default = state.plan.account.consistency_policy.flag();
     let strong = default.as_ref().map(|_| format!("--identity-consistency={STRONG_CLIENT}=strong"));
-    // Members in other containers come from the network's address, which no certificate has.
+    // In containers, peer connections come from the WAN emulator's address, which is in no SAN.
     let any_address = state.is_contained.then(|| "--peer-skip-client-san-verification".to_owned());
     let role = seat.role.flag().map(str::to_owned);
     labels
@@ -253,21 +253,21 @@ fn own_flags(state: &State, seat: &Seat) -> Vec<String> {
         .collect()
 }
 
-/// Returns when the network plays what the state says, whatever it began with.
+/// Loads the current topology into the WAN emulator, retrying until it is listening.
 pub(super) async fn network_knows(output: &Output, state: &State) -> anyhow::Result<()> {
     let (socket, topology) = (output.path(cluster_dir::CONTROL), files::topology(state));
     let request = Request::Load { topology };
     loop {
         match control::ask(&socket, &request).await {
             Ok(Answer::Done { .. }) => return Ok(()),
-            Ok(Answer::Refused { error }) => bail!("the network refuses: {error}"),
-            // It does not listen yet.
+            Ok(Answer::Refused { error }) => bail!("the WAN emulator rejected the topology: {error}"),
+            // Not listening yet.
             Err(_) => sleep(PAUSE).await,
         }
     }
 }
 
-/// Writes through a region's own members until one takes it; what is written is deleted again.
+/// Retries a test write on the region's members until one succeeds.
 async fn written(
     output: &Output,
     state: &State,
@@ -285,13 +285,13 @@ async fn written(
     bail!("{region} has no member")
 }
 
-/// What is written is deleted again; returns how long the write took.
+/// Writes a test key and deletes it again. Returns the write latency.
 pub(super) async fn write_through(
     output: &Output,
     url: &str,
     region: &str,
 ) -> anyhow::Result<Duration> {
-    timeout(WRITE_TIMEOUT, write(output, url, region)).await.context("no answer in time")?
+    timeout(WRITE_TIMEOUT, write(output, url, region)).await.context("write timed out")?
 }
 
 async fn write(output: &Output, url: &str, region: &str) -> anyhow::Result<Duration> {
@@ -311,7 +311,8 @@ async fn write(output: &Output, url: &str, region: &str) -> anyhow::Result<Durat
     Ok(took)
 }
 
-/// Returns when one has ended, with how it did. A leaving member may end well: it was removed.
+/// Waits until a child exits, and returns its name and status. Ignores the clean exit of a leaving
+/// member, which follows its removal.
 async fn one_ends(
     children: &mut [(String, Child)],
     state: &State,
@@ -328,25 +329,25 @@ async fn one_ends(
     }
 }
 
-/// What each member said last: the logs of a start that failed do not stay.
+/// Returns each member's last log message, because the logs of a failed start are deleted.
 fn said(output: &Output, state: &State) -> String {
     if state.is_contained {
-        return "docker logs has what members said".to_owned();
+        return "see docker logs for member output".to_owned();
     }
     let members = state.plan.members.iter();
     let said =
-        members.map(|it| format!("{} said last: {}", it.name, last_words(&output.log(&it.name))));
+        members.map(|it| format!("last log of {}: {}", it.name, last_words(&output.log(&it.name))));
     said.collect::<Vec<_>>().join("; ")
 }
 
-/// What a process said last, as a person would pass it on.
+/// Returns the last message in a log file, without its JSON envelope.
 pub(super) fn last_words(log: &Path) -> String {
     let text = fs::read(log).unwrap_or_default();
     last_line(&String::from_utf8_lossy(&text[text.len().saturating_sub(LOG_TAIL_BYTES)..]))
 }
 
 pub(super) fn last_line(text: &str) -> String {
-    let line = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("it said nothing");
+    let line = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("no output");
     let Ok(value) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
     let said = value["error"].as_str().or(value["msg"].as_str());
     said.unwrap_or(line).to_owned()
@@ -365,7 +366,7 @@ mod tests {
             fs::write(log, text).unwrap();
             assert_eq!(last_words(log), expected);
         }
-        assert_eq!(last_words(&log), "it said nothing");
+        assert_eq!(last_words(&log), "no output");
         check(&log, "orrery: wan: port taken\n\n", "orrery: wan: port taken");
         check(&log, "{\"msg\":\"one\"}\n{\"msg\":\"failed\",\"error\":\"no disk\"}\n", "no disk");
         check(&log, "{\"msg\":\"one\"}\n", "one");

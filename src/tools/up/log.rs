@@ -1,4 +1,4 @@
-//! Lines as aks-engine writes them: a level, the seconds since the start, a text.
+//! Progress log in aks-engine's format: level, seconds since start, message.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ impl Log {
         Log { start: Instant::now(), is_silent: false }
     }
 
-    /// For warnings that were given before.
+    /// Returns a log that discards everything, to avoid repeating warnings.
     pub(crate) fn silent() -> Log {
         Log { is_silent: true, ..Log::start() }
     }

@@ -1,5 +1,5 @@
-//! Members that come and go while the cluster serves: one at a time, and in steps that another run
-//! can take up when one is left half done.
+//! Online membership changes. Members are added and removed one at a time, in steps that a later
+//! run can resume.
 
 use std::{
     fs, io,
@@ -30,23 +30,22 @@ use base::{
     },
 };
 
-/// How long the cluster may refuse to add or remove a member. It wants to have seen its members
-/// connected for five seconds.
+/// Retry timeout for adding or removing a member. The cluster rejects changes until its members
+/// have been connected for 5 s.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a new member may take to get all data, which may cross an ocean, and to serve.
+/// Time allowed for a new member to catch up, possibly over the WAN, and serve requests.
 const ARRIVE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Longer than a member takes to say whether it has a leader.
+/// Time allowed for a member to report a leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longer than a member that was removed takes to end.
+/// Time allowed for a removed member to exit.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The members that were given up when another one was told to go on without them. They have to
-/// join anew.
+/// Returns the members that a forced recovery evicted. They must rejoin with empty data.
 pub(super) fn given_up(output: &Output, state: &State) -> Vec<String> {
     let names = state.plan.members.iter().map(|seat| seat.name.clone());
     let data = output.path(cluster_dir::DATA);
@@ -55,8 +54,8 @@ pub(super) fn given_up(output: &Output, state: &State) -> Vec<String> {
     names.into_iter().zip(given_up).filter_map(|(name, is_it)| is_it.then_some(name)).collect()
 }
 
-/// Makes room for a member's new data; the old data stay next to it. Returns where, if it had any.
-/// One that was only cut off still runs, and is stopped.
+/// Renames a member's data directory so that it can rejoin, and returns the new path if there was
+/// data. Stops the member first, since it still runs if it was only partitioned.
 pub(super) fn set_aside(
     output: &Output,
     state: &State,
@@ -66,7 +65,7 @@ pub(super) fn set_aside(
         stop(&[instance], END_TIMEOUT);
     }
     if state.is_contained {
-        // It would start again as it was.
+        // The old container would restart with its old configuration.
         let _ = engine(["rm", "--force", &compose::container(state, name).container]);
     }
     let data = output.path(cluster_dir::DATA);
@@ -79,16 +78,16 @@ pub(super) fn set_aside(
     }
 }
 
-/// Refuses a change that would leave members without a majority.
+/// Rejects a change that would lose quorum.
 ///
 /// # Errors
-/// Says which are missing.
+/// Fails with the names of the unreachable voters.
 pub(super) async fn check_majority(output: &Output, state: &State) -> anyhow::Result<()> {
     let members = list(output, state).await.context("cannot list the cluster's members")?;
     let voters = members.iter().filter(|member| !member.is_learner);
     let asking = voters.map(|member| async {
         let at = state.plan.members.iter().position(|seat| seat.name == member.name);
-        // Nothing is known here of members that were added by other means.
+        // Members added outside `orrery up` cannot be probed; assume they are live.
         let takes_part = match at {
             Some(at) => timeout(STATUS_TIMEOUT, is_led(output, &state.client_url(at))).await,
             None => Ok(Ok(())),
@@ -102,8 +101,8 @@ pub(super) async fn check_majority(output: &Output, state: &State) -> anyhow::Re
     }
 }
 
-/// Returns when the member has a leader: it has none for a moment between two, and for good when it
-/// is cut off from the others.
+/// Waits until the member reports a leader. It has none briefly during an election, and
+/// indefinitely while partitioned.
 async fn is_led(output: &Output, url: &str) -> anyhow::Result<()> {
     let mut client = MaintenanceClient::new(output.connect(url).await?);
     while client.status(StatusRequest {}).await?.into_inner().leader == 0 {
@@ -112,11 +111,11 @@ async fn is_led(output: &Output, url: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Changes the cluster as planned: new members join, the account follows, members that are no
-/// longer wanted leave. The state says how far it has come, at each step.
+/// Applies the plan: adds new members, updates the region policy, then removes old members.
+/// Progress is persisted after each step.
 ///
 /// # Errors
-/// The change stops there, and another run goes on with it.
+/// Stops at the first failed step. The next run resumes from there.
 pub(super) async fn settle(
     output: &Output,
     state: &mut State,
@@ -124,11 +123,11 @@ pub(super) async fn settle(
 ) -> anyhow::Result<Account> {
     for name in state.joining.clone() {
         if !state.is_leaving(&name) {
-            join(output, state, &name).await.with_context(|| format!("{name} can't join"))?;
+            join(output, state, &name).await.with_context(|| format!("failed to add {name}"))?;
             log.info(&format!("{name} has joined"));
         }
     }
-    // Refused until members in all regions that it names have said where they are.
+    // The policy is rejected until a member in each of its regions has published its location.
     let telling = until_done(CHANGE_TIMEOUT, async || bootstrap::found(output, state).await);
     let account = telling.await?;
     if account == Account::Founded {
@@ -139,7 +138,7 @@ pub(super) async fn settle(
     bootstrap::follow(output, state, &change).await?;
     let leaving = state.plan.members.iter().map(|seat| seat.name.clone());
     for name in leaving.filter(|name| state.is_leaving(name)).collect::<Vec<_>>() {
-        leave(output, state, &name).await.with_context(|| format!("{name} can't leave"))?;
+        leave(output, state, &name).await.with_context(|| format!("failed to remove {name}"))?;
         *state = state.without(&name);
         files::write(output, state, None)?;
         log.info(&format!("{name} has left"));
@@ -158,13 +157,13 @@ async fn list(output: &Output, state: &State) -> anyhow::Result<Vec<Member>> {
     asked.await
 }
 
-/// The member with this peer URL; a new one has no name yet.
+/// Finds a member by peer URL, because a new member has no name yet.
 async fn find(output: &Output, state: &State, url: &str) -> anyhow::Result<Option<Member>> {
     let mut members = list(output, state).await?.into_iter();
     Ok(members.find(|member| member.peer_ur_ls.iter().any(|own| own == url)))
 }
 
-/// Tries again what the cluster may refuse for a while.
+/// Retries `op` for up to `limit`. Authentication errors are not retried.
 async fn until_done<T>(
     patience: Duration,
     work: impl AsyncFn() -> anyhow::Result<T>,
@@ -184,11 +183,11 @@ async fn until_done<T>(
     }
 }
 
-/// As a learner first: it counts for quorums only once it has all data.
+/// Adds a member, first as a learner so that it counts towards quorum only once it has caught up.
 async fn join(output: &Output, state: &mut State, name: &str) -> anyhow::Result<()> {
     let at = state.plan.members.iter().position(|seat| seat.name == name).context("no member")?;
     let url = state.peer_url(at);
-    // A witness has no data to wait for: it is a voter from the beginning.
+    // A witness has no data to catch up on, so it joins as a voter.
     let is_learner = state.plan.members[at].role != Role::Witness;
     let adding = async || add(output, state, name, (url.as_str(), is_learner)).await;
     until_done(CHANGE_TIMEOUT, adding).await?;
@@ -217,10 +216,10 @@ async fn join(output: &Output, state: &mut State, name: &str) -> anyhow::Result<
     files::write(output, state, None)
 }
 
-/// Refused until the member has all data.
+/// Promotes a learner. Fails until it has caught up.
 async fn promote(output: &Output, state: &State, url: &str) -> anyhow::Result<()> {
-    let member = find(output, state, url).await?.context("it has been removed")?;
-    ensure!(!member.name.is_empty(), "it has not published its name yet");
+    let member = find(output, state, url).await?.context("member was removed")?;
+    ensure!(!member.name.is_empty(), "member has not published its name yet");
     if member.is_learner {
         let promoted = output.by_any(state, async |channel| {
             let request = MemberPromoteRequest { id: member.id };
@@ -240,7 +239,7 @@ async fn add(
     if find(output, state, url).await?.is_some() {
         return Ok(());
     }
-    // What another member of that name has left would keep this one from starting.
+    // Data left by an earlier member with this name would prevent startup.
     remove_all(&output.path(cluster_dir::DATA).join(name))?;
     let added = output.by_any(state, async |channel| {
         let request = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
@@ -249,7 +248,7 @@ async fn add(
     added.await.map(drop)
 }
 
-/// Returns when the process of a member that is to join has ended, with what it said.
+/// Waits until a joining member's process exits, and returns an error with its last log message.
 async fn ends(
     output: &Output,
     name: &str,
@@ -262,17 +261,17 @@ async fn ends(
                     return Ok(launch::ended_early(output, name, status));
                 }
             }
-            None => ensure!(output.running(name)?.is_some(), "its process has ended"),
+            None => ensure!(output.running(name)?.is_some(), "member process exited"),
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Leadership first, then the membership, then the process, then all that it had.
+/// Transfers leadership away from a member, removes it, stops its process and deletes its files.
 async fn leave(output: &Output, state: &State, name: &str) -> anyhow::Result<()> {
     let at = state.plan.members.iter().position(|seat| seat.name == name).context("no member")?;
     let url = state.peer_url(at);
-    // If it leads all the same, it hands over when it is removed, as an etcd always does.
+    // Best effort: a leader also transfers leadership when it is removed, as etcd always does.
     if state.plan.server.is_none() {
         let _ = bootstrap::place(output, state).await;
     }
@@ -299,7 +298,7 @@ async fn leave(output: &Output, state: &State, name: &str) -> anyhow::Result<()>
     remove_all(&output.path(cluster_dir::DATA).join(name))
 }
 
-/// A file, or a directory with all that is in it; it may be gone already.
+/// Removes a file or a directory tree, if it exists.
 fn remove_all(path: &Path) -> anyhow::Result<()> {
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     match removed {

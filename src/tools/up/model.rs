@@ -1,16 +1,18 @@
-//! An apiModel of aks-engine, whose clusters had their etcd in Cosmos DB, with an account besides.
+//! Parser for the aks-engine API model of a cluster with etcd in Cosmos DB, extended with a
+//! database account.
 
 use serde_json::{Map, Value, json};
 
 use super::account::{Account, ConsistencyPolicy, Level, Location};
 use crate::wan::matrix::location_name;
 
-/// Words of an account that are ours, not ARM's.
+/// Account fields that are Orrery extensions to ARM.
 const READ_ONLY_LOCATIONS: &str = "readOnlyLocations";
 const WITNESS_LOCATION: &str = "witnessLocation";
 const THROUGHPUT: &str = "throughput";
 
-/// Fields that would make another cluster if overlooked: each name with its place.
+/// Fields and their expected parent paths. Ignoring a misplaced one would silently create a
+/// different cluster.
 const PLACES: &[(&str, &str)] = &[
     ("databaseAccount", "properties"),
     ("locations", "properties.databaseAccount"),
@@ -23,18 +25,18 @@ const PLACES: &[(&str, &str)] = &[
     ("maxIntervalInSeconds", "properties.databaseAccount.consistencyPolicy"),
 ];
 
-/// What a file says.
+/// A parsed API model file.
 #[derive(Debug, PartialEq)]
 pub(super) struct Model {
     pub(super) dns_prefix: Option<String>,
     /// The write region.
     pub(super) location: Option<String>,
-    /// `masterProfile.count`: as many API servers, not members.
+    /// `masterProfile.count`: the number of API servers, not of members.
     pub(super) api_servers: Option<u64>,
     pub(super) account: Option<Account>,
-    /// What has no meaning here, and what was added; a line each.
+    /// One line for each ignored field and each applied default.
     pub(super) warnings: Vec<String>,
-    /// The whole file.
+    /// The complete JSON document.
     pub(super) document: Value,
 }
 
@@ -46,13 +48,13 @@ pub(super) enum Error {
     Type { at: String, expected: &'static str, found: String },
     #[error("{at} is missing")]
     Missing { at: String },
-    #[error("{at} is in the wrong place: it belongs at {place}")]
+    #[error("{at} is misplaced: expected at {place}")]
     Misplaced { at: String, place: String },
-    #[error("{at} is {found}, and only {expected} is known")]
+    #[error("{at} is {found}, but only {expected} is supported")]
     Unknown { at: &'static str, found: String, expected: &'static str },
     #[error(
-        "masterProfile.cosmosEtcd is not true: such a cluster has its etcd on its masters, and there is \
-         nothing to start here"
+        "masterProfile.cosmosEtcd is not true: such a cluster runs etcd on its masters, so there \
+         is nothing to start"
     )]
     NotCosmos,
 }
@@ -96,12 +98,12 @@ impl Model {
         Ok(Model { dns_prefix, location, api_servers, account, warnings, document })
     }
 
-    /// Budgets, as `orrery throughput` reads them.
+    /// Returns the rate limits, in the format of `orrery throughput`.
     pub(super) fn throughput(&self) -> Option<&Value> {
         self.document["properties"]["databaseAccount"].get(THROUGHPUT)
     }
 
-    /// The model of a cluster that no file describes.
+    /// Returns the model used when no file is given.
     pub(super) fn empty() -> Model {
         let document = json!({
             "apiVersion": "vlabs",
@@ -120,7 +122,7 @@ impl Model {
         }
     }
 
-    /// The file, with everything filled in that it left open.
+    /// Returns the document with all defaults filled in.
     pub(super) fn filled_in(&self, dns_prefix: &str, api_servers: u64, account: &Account) -> Value {
         let mut document = self.document.clone();
         document["location"] = account.locations[0].location_name.clone().into();
@@ -134,7 +136,7 @@ impl Model {
     }
 }
 
-/// `null` is how many programs write that there is nothing.
+/// Removes `null` fields, which many tools emit for absent values.
 fn without_nulls(value: Value) -> Value {
     match value {
         Value::Object(object) => {
@@ -146,7 +148,7 @@ fn without_nulls(value: Value) -> Value {
     }
 }
 
-/// Whether the fields of an account are where they are looked for, and spelled right.
+/// Rejects account fields that are misplaced or have the wrong case.
 fn check_places(value: &Value, at: &str) -> Result<(), Error> {
     match value {
         Value::Object(object) => object.iter().try_for_each(|(found, value)| {
@@ -167,25 +169,25 @@ fn check_places(value: &Value, at: &str) -> Result<(), Error> {
 fn syntax(error: &serde_json::Error, text: &str) -> Error {
     let why = error.to_string();
     let why = why.split(" at line ").next().unwrap_or_default().to_owned();
-    // The listing in the article that people copy has lost some of its lines.
+    // The listing in the aks-engine article, which users copy, is truncated.
     let hint = match text.trim_start().starts_with('{') {
         true => "",
-        false => " (a file begins with a brace; lines are missing)",
+        false => " (expected an opening brace; lines are missing)",
     };
     Error::Syntax { line: error.line(), column: error.column(), why, hint }
 }
 
-/// Goes through a file, and notes what it goes past.
+/// Reads an API model and collects warnings.
 struct Reader {
     warnings: Vec<String>,
 }
 
 impl Reader {
-    /// Notes fields that have no meaning here.
+    /// Adds a warning for each field that is not in `known`.
     fn rest(&mut self, object: &Map<String, Value>, at: &str, known: &[&str]) {
         for name in object.keys().filter(|name| !known.contains(&name.as_str())) {
             let at = join(at, name);
-            self.warnings.push(format!("apimodel: {at} has no meaning here"));
+            self.warnings.push(format!("apimodel: {at} is ignored"));
         }
     }
 
@@ -335,15 +337,15 @@ pub(super) fn text_at<'a>(
     name: &str,
 ) -> Result<Option<&'a str>, Error> {
     let value = object.get(name);
-    value.map(|it| it.as_str().ok_or_else(|| wrong(&join(at, name), "a text", it))).transpose()
+    value.map(|it| it.as_str().ok_or_else(|| wrong(&join(at, name), "a string", it))).transpose()
 }
 
-/// Names of locations.
+/// Reads a list of region names.
 fn names_at(object: &Map<String, Value>, at: &str, name: &str) -> Result<Vec<String>, Error> {
     let Some(value) = object.get(name) else { return Ok(Vec::new()) };
     let list = value.as_array().map(|list| list.iter().map(Value::as_str));
     let names = list.and_then(|list| list.collect::<Option<Vec<&str>>>());
-    let names = names.ok_or_else(|| wrong(&join(at, name), "a list of texts", value))?;
+    let names = names.ok_or_else(|| wrong(&join(at, name), "a list of strings", value))?;
     Ok(names.into_iter().map(location_name).collect())
 }
 

@@ -1,4 +1,4 @@
-//! What is to run: a cluster's name, its regions and members.
+//! The desired cluster (name, regions and members), resolved from flags and the API model.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,17 +19,17 @@ use base::{
     tool::find_program,
 };
 
-/// The cluster, if no flag describes one.
+/// Defaults for a cluster that no flag specifies.
 const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const DNS_PREFIX: &str = "orrery";
 
-/// In one region, a member for each of three zones; in several, one for each region.
+/// A single region gets one member in each of 3 zones. Multiple regions get one member each.
 const MEMBERS_IN_ONE_REGION: usize = 3;
 
-/// More members than this make writes slower and nothing safer.
+/// More members slow down writes without adding safety.
 const MEMBERS_MAX: usize = 15;
 
-/// The longest label of a DNS name, less what follows the region in a member's name.
+/// The DNS label limit, minus the suffix that follows the region in a member name.
 const REGION_LENGTH_MAX: usize = 60;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -39,12 +39,12 @@ pub(crate) struct Plan {
     pub(crate) cluster: String,
     pub(crate) account: Account,
     pub(crate) members: Vec<Seat>,
-    /// `None` if no number is given: then each region that serves has its own.
+    /// `None` means one per serving region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) api_servers: Option<u64>,
-    /// Of these regions alone.
+    /// Round-trip times, restricted to this cluster's regions.
     pub(crate) matrix: Matrix,
-    /// What members run where that is not this program: it knows etcd's flags and no others.
+    /// A binary to run instead of Orrery. It is given only etcd's flags.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<PathBuf>,
 }
@@ -58,15 +58,15 @@ pub(crate) struct Seat {
     pub(crate) role: Role,
 }
 
-/// What a member does, as `--role` tells it.
+/// A member's role, as set by `--role`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
     #[default]
     Voter,
-    /// Never votes, and serves local reads.
+    /// Serves local reads and never votes.
     Read,
-    /// Votes, and serves no clients.
+    /// Votes but serves no clients.
     Witness,
 }
 
@@ -75,7 +75,7 @@ impl Role {
         *self == Role::Voter
     }
 
-    /// As the flag has it; `None` where that needs no flag.
+    /// Returns the server flag for this role, or `None` for the default.
     pub(crate) fn flag(self) -> Option<&'static str> {
         match self {
             Role::Voter => None,
@@ -86,7 +86,7 @@ impl Role {
 }
 
 impl Seat {
-    /// As other members call it.
+    /// Returns the hostname that peers use for this member.
     pub(crate) fn host(&self, cluster: &str) -> String {
         host_name(&self.name, &self.region, cluster)
     }
@@ -97,8 +97,8 @@ impl Seat {
 }
 
 impl Plan {
-    /// Finds everything that can be wrong with the flags and their files. What they leave open
-    /// stays as it is in the existing cluster, if there is one.
+    /// Validates the flags and their files, and builds the plan. Unspecified values are taken from
+    /// `current`, if the cluster already exists.
     pub(super) fn make(
         arguments: &Arguments,
         standing: Option<&Plan>,
@@ -113,7 +113,7 @@ impl Plan {
             log.warn(warning);
         }
         for flag in arguments.meaningless() {
-            log.warn(&format!("{flag} has no meaning here"));
+            log.warn(&format!("{flag} is ignored"));
         }
         let cluster = dns_prefix(arguments, &model, standing, log)?;
         let mut account = account(arguments, &mut model, standing, log)?;
@@ -140,13 +140,13 @@ impl Plan {
         account.check(&matrix, &stands).with_context(|| origin(arguments))?;
         ensure!(
             members.len() <= MEMBERS_MAX,
-            "{} members, {each} in each region, are more than {MEMBERS_MAX}, which only makes writes \
-             slower",
+            "{} members ({each} per region) exceed the limit of {MEMBERS_MAX}; more members only \
+             slow down writes",
             members.len()
         );
         let regions = regions_of(&members);
         if let Some(long) = regions.iter().find(|name| name.len() > REGION_LENGTH_MAX) {
-            bail!("region {long}: at most {REGION_LENGTH_MAX} characters, so that names fit");
+            bail!("region {long}: name exceeds {REGION_LENGTH_MAX} characters");
         }
         let api_servers = match (&arguments.api_model, standing) {
             (None, Some(standing)) => standing.api_servers,
@@ -163,7 +163,7 @@ impl Plan {
         Ok((Plan { members, matrix, api_servers, account, cluster, server }, model))
     }
 
-    /// With the members and regions of another plan next to its own.
+    /// Returns this plan extended with the members and regions of `other`.
     pub(super) fn joined(&self, other: &Plan) -> Plan {
         let mut members = self.members.clone();
         let is_new = |seat: &&Seat| !self.members.iter().any(|known| known.name == seat.name);
@@ -171,7 +171,7 @@ impl Plan {
         Plan { members, matrix: self.matrix.joined(&other.matrix), ..self.clone() }
     }
 
-    /// How many were asked for, if that differs from the default.
+    /// Returns the members per region, if that differs from the default.
     fn chosen_members_per_region(&self) -> Option<usize> {
         let regions = self.account.write_regions();
         let first = regions.first()?;
@@ -179,12 +179,12 @@ impl Plan {
         (each != members_per_region(regions.len())).then_some(each)
     }
 
-    /// All regions with members: first those where the leader may be, by priority.
+    /// Returns all regions with members, starting with the write regions in priority order.
     pub(crate) fn regions(&self) -> Vec<String> {
         regions_of(&self.members)
     }
 
-    /// The same without that of a witness.
+    /// Like `regions`, but excludes the witness region.
     pub(crate) fn serving_regions(&self) -> Vec<String> {
         let serves = |region: &String| {
             let mut members = self.members.iter();
@@ -193,19 +193,19 @@ impl Plan {
         self.regions().into_iter().filter(serves).collect()
     }
 
-    /// How many a Kubernetes control plane has.
+    /// Returns the number of Kubernetes API servers.
     pub(crate) fn api_servers(&self) -> u64 {
         self.api_servers.unwrap_or(self.serving_regions().len() as u64)
     }
 
-    /// `None` for regions that never lead.
+    /// Returns `None` for regions that never host the leader.
     pub(crate) fn failover_priority(&self, region: &str) -> Option<u32> {
         let mut locations = self.account.locations.iter();
         locations.find(|location| location.location_name == region).map(|it| it.failover_priority)
     }
 
-    /// Heartbeat and election timeout of an etcd that fit the longest round trip: it advises one
-    /// and ten round trips; its defaults, if those are longer.
+    /// Returns the heartbeat interval and election timeout for etcd. Uses 1 and 10 times the
+    /// longest round trip, as etcd recommends, but never less than its defaults.
     pub(super) fn timing(&self) -> (Duration, Duration) {
         let regions = self.regions();
         let pairs = regions.iter().flat_map(|one| regions.iter().map(move |other| (one, other)));
@@ -237,19 +237,19 @@ fn regions_of(members: &[Seat]) -> Vec<String> {
     regions
 }
 
-/// Refuses roles that an etcd can't have, and warns of settings that it would not know.
+/// Rejects roles that etcd does not support, and warns about settings that do not apply to it.
 fn check_for_etcd(members: &[Seat], account: &Account, log: &Log) -> anyhow::Result<()> {
     if let Some(other) = members.iter().find(|seat| seat.role != Role::Voter) {
-        bail!("region {}: --server has members that vote and serve, and no others", other.region);
+        bail!("region {}: --server does not support witnesses or read regions", other.region);
     }
     if *account != Account::of_regions(&account.write_regions()) {
-        log.warn("consistencyPolicy and enableAutomaticFailover have no meaning with --server");
+        log.warn("consistencyPolicy and enableAutomaticFailover are ignored with --server");
     }
     Ok(())
 }
 
 fn server(named: &Path) -> anyhow::Result<PathBuf> {
-    let about = || format!("--server {}: there is no such program", named.display());
+    let about = || format!("--server {}: executable not found", named.display());
     find_program(named).with_context(about)
 }
 
@@ -272,7 +272,7 @@ fn matrix(arguments: &Arguments, standing: Option<&Plan>) -> anyhow::Result<Matr
     Ok(own.filter(is_other).cloned().unwrap_or(published))
 }
 
-/// Where the regions come from, for messages.
+/// Returns the flag or file that defined the regions, for error messages.
 fn origin(arguments: &Arguments) -> String {
     match (&arguments.api_model, arguments.regions.is_empty()) {
         (_, false) => "--regions".to_owned(),
@@ -295,7 +295,7 @@ fn dns_prefix(
     }
     let name = prefix.to_lowercase();
     let is_label = region::is_name(&name) && !name.starts_with('-') && !name.ends_with('-');
-    ensure!(is_label, "DNS prefix {prefix:?}: {}, no - at an end", region::NAME_RULE);
+    ensure!(is_label, "DNS prefix {prefix:?}: {}, no leading or trailing -", region::NAME_RULE);
     Ok(name)
 }
 
@@ -310,15 +310,15 @@ fn account(
     let given = model.account.take();
     ensure!(
         given.is_none() || arguments.regions.is_empty(),
-        "--regions and databaseAccount.locations both name regions: leave one of them out"
+        "--regions conflicts with databaseAccount.locations: specify only one"
     );
     if let Some(account) = given {
         if let Some(location) = location
             && account.locations.first().is_none_or(|first| first.location_name != location)
         {
             log.warn(
-                "the location is not where databaseAccount.locations has failoverPriority 0; \
-                      that counts",
+                "ignoring the location: it differs from the region with failoverPriority 0 in \
+                 databaseAccount.locations",
             );
         }
         return Ok(account);
@@ -328,7 +328,7 @@ fn account(
         ([], Some(standing)) => standing.account.write_regions(),
         (given, _) => given.iter().map(|name| location_name(name)).collect(),
     };
-    // The location writes, so it comes first; among the default regions it replaces one.
+    // The location is the write region, so it goes first. It may displace a default region.
     if let Some(location) = location {
         match regions.iter().position(|region| *region == location) {
             Some(at) => regions[..=at].rotate_right(1),
@@ -438,23 +438,23 @@ mod tests {
         }
         check("--regions eastus,westeurope", "--regions: voters stand in two regions only");
         check("--regions eastus,westeurope", "in a third region; --witness REGION starts one");
-        check("--witness eastus", "a witness in eastus: members stand there already");
+        check("--witness eastus", "witness in eastus: the region already has members");
         check("--read-regions japaneast", "region japaneast is named twice");
-        check("--read-regions atlantis", "region \"atlantis\" is not known");
+        check("--read-regions atlantis", "unknown region \"atlantis\"");
         check("--regions eastus --witness uksouth", "voters stand in two regions only");
         check("--regions eastus,eastus,japaneast", "--regions: region eastus is named twice");
-        check("--location atlantis", "--location: region \"atlantis\" is not known");
+        check("--location atlantis", "--location: unknown region \"atlantis\"");
         check(
             "--regions eastus,westeurope,uksouth --location japaneast",
             "is not among the regions",
         );
-        check("--regions eastus --members-per-region 16", "are more than 15");
+        check("--regions eastus --members-per-region 16", "exceed the limit of 15");
         check("--dns-prefix a.b", "DNS prefix \"a.b\": expected 1 to 63 of");
         check("--dns-prefix=-a-", "DNS prefix \"-a-\"");
         check("--api-model no.json", "no.json: No such file");
         check("--matrix no.json", "--matrix no.json: No such file");
-        check("--server ./no-etcd", "--server ./no-etcd: there is no such program");
-        check("--server Cargo.toml", "--server Cargo.toml: there is no such program");
+        check("--server ./no-etcd", "--server ./no-etcd: executable not found");
+        check("--server Cargo.toml", "--server Cargo.toml: executable not found");
         let broken = "../../tests/fixtures/api-model/broken.json";
         check(&format!("--api-model {broken}"), &format!("{broken}: line 1, column 14: not valid"));
     }

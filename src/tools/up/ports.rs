@@ -1,4 +1,4 @@
-//! Ports on loopback: chosen once, and the same at every start after that.
+//! Loopback port allocation. Ports are chosen once and reused on every restart.
 
 use std::{
     io,
@@ -14,20 +14,20 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{Plan, Seat};
 
-/// Where the search for ports begins: below those that systems give to outgoing connections.
+/// Start of the default port search, below the ephemeral range.
 const FIRST: u16 = 23_790;
 
-/// How many clusters there is room for next to each other.
+/// Number of consecutive port blocks to try, one per cluster.
 const BLOCKS_MAX: u16 = 20;
 
-/// Where any port will do: below those that systems give to outgoing connections and to programs
-/// that ask for any, or another program might have one before its member has.
+/// Range for `--port 0`. It is below the ephemeral range, where another process could be given a
+/// port before the member binds it.
 const ANYWHERE: Range<u16> = 10_000..32_000;
 
-/// How many places are tried there.
+/// Number of random blocks to try.
 const ATTEMPTS: usize = 100;
 
-/// How long a process that was killed may still have its ports, and the pause between two looks.
+/// Time a killed process may take to release its ports.
 const LAST_BREATH: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -46,7 +46,7 @@ pub(crate) struct MemberPorts {
     pub(crate) peer: u16,
 }
 
-/// The port by which clients in a region reach a member in another one.
+/// The port that clients in `region` use to reach a member in another region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RelayPort {
     pub(crate) region: String,
@@ -55,7 +55,8 @@ pub(crate) struct RelayPort {
 }
 
 impl Ports {
-    /// Free ones: from `first` on, or anywhere for 0, or the first block that is free for `None`.
+    /// Allocates free ports starting at `first`. 0 picks a random block, and `None` the first free
+    /// default block.
     pub(super) fn choose(plan: &Plan, first: Option<u16>) -> anyhow::Result<Ports> {
         let count = Ports::count(plan);
         let ports = match first {
@@ -75,7 +76,7 @@ impl Ports {
 
     fn count(plan: &Plan) -> usize {
         let (members, regions) = (plan.members.len(), plan.regions().len());
-        // Each member has two, each region a proxy, and a relay to each member elsewhere.
+        // Two ports per member; per region, one proxy and one relay to each remote member.
         members * 2 + regions + members * (regions - 1)
     }
 
@@ -84,9 +85,8 @@ impl Ports {
         Ports::default().carried(&[], &[], plan, || ports.next().unwrap_or_default())
     }
 
-    /// For another plan: members and regions that were there keep what they have, the others are
-    /// given the next ones. Clients' ports come first, so that the first member's is the first of
-    /// all.
+    /// Returns the ports for a new plan. Existing members and regions keep theirs; new ones draw
+    /// from `next`. Client ports are assigned first, so the first member serves on the first port.
     pub(crate) fn carried(
         &self,
         members: &[Seat],
@@ -125,8 +125,8 @@ impl Ports {
         Ports { members, proxies, relays }
     }
 
-    /// This many more: anywhere for 0, else the next free ones, after `others` too, which belong to
-    /// processes that may not be running.
+    /// Allocates `count` more ports: at random if `first` is 0, otherwise above all assigned ports.
+    /// `others` lists additional assigned ports, whose processes may be stopped.
     pub(crate) fn more(
         &self,
         count: usize,
@@ -143,12 +143,12 @@ impl Ports {
         let free = (last..=u16::MAX).skip(1).filter(|port| take(&[*port]));
         let ports: Vec<u16> = free.take(count).collect();
         if ports.len() < count {
-            bail!("no {count} free ports behind {last}; --port 0 takes any");
+            bail!("cannot find {count} free ports above {last}; try --port 0");
         }
         Ok(ports)
     }
 
-    /// Each with what it is for.
+    /// Returns every port with a description of its purpose.
     fn named(&self, plan: &Plan) -> Vec<(u16, String)> {
         let mut named = Vec::new();
         for (ports, seat) in self.members.iter().zip(&plan.members) {
@@ -159,7 +159,7 @@ impl Ports {
         named
     }
 
-    /// Those on which the process that plays the network listens.
+    /// Returns the ports of the WAN emulator.
     fn of_the_network(&self, plan: &Plan) -> Vec<(u16, String)> {
         let proxies = self.proxies.iter().zip(plan.regions());
         let proxies = proxies.map(|(port, region)| (*port, format!("the proxy of {region}")));
@@ -169,8 +169,8 @@ impl Ports {
         proxies.chain(relays).collect()
     }
 
-    /// Whether a process that is to start can have its ports: a member, by its number, or the
-    /// network.
+    /// Checks that the ports of the member with this index are free, or those of the WAN emulator
+    /// for `None`.
     pub(super) fn check(&self, plan: &Plan, member: Option<usize>) -> anyhow::Result<()> {
         let wanted = match member {
             None => self.of_the_network(plan),
@@ -183,11 +183,12 @@ impl Ports {
     }
 }
 
-/// Ports that were chosen, until this process ends. Until their members listen, nothing else would
-/// show them to another process that chooses; nothing here has any use for UDP.
+/// UDP sockets that reserve the chosen port numbers until this process exits. Without them, a
+/// concurrent `orrery up` could pick the same ports before the members listen. Orrery does not
+/// otherwise use UDP.
 static TAKEN: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
 
-/// Takes all of these ports, or none: another process may have one, or be about to.
+/// Reserves all of `ports`, or none if another process uses or has reserved any of them.
 fn take(ports: &[u16]) -> bool {
     let bind = |port: &u16| UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, *port)));
     let Ok(sockets) = ports.iter().map(bind).collect::<io::Result<Vec<_>>>() else { return false };
@@ -206,13 +207,13 @@ pub(super) fn free(port: u16) -> anyhow::Result<()> {
     match listen(port) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            bail!("it is in use by another program")
+            bail!("already in use by another process")
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// The same for a port that a process of this cluster had: one that was killed may still have it.
+/// Like `check_free`, but first waits for a recently killed process to release the port.
 pub(super) fn free_again(port: u16) -> anyhow::Result<()> {
     let deadline = Instant::now() + LAST_BREATH;
     while listen(port).is_err() && Instant::now() < deadline {
@@ -224,12 +225,12 @@ pub(super) fn free_again(port: u16) -> anyhow::Result<()> {
 fn block(first: u16, count: usize) -> anyhow::Result<Vec<u16>> {
     let ports: Vec<u16> = (first..=u16::MAX).take(count).collect();
     if ports.len() < count {
-        bail!("--port {first}: {count} ports from there on are more than there are");
+        bail!("--port {first}: {count} consecutive ports would exceed the port range");
     }
     Ok(ports)
 }
 
-/// A random block: from the front on, a search would meet those of all other processes.
+/// Reserves a random block. A sequential search would collide with every concurrent process.
 fn anywhere(count: usize) -> anyhow::Result<Vec<u16>> {
     let blocks = ANYWHERE.len() / count.max(1);
     for _ in 0..ATTEMPTS {
@@ -239,7 +240,7 @@ fn anywhere(count: usize) -> anyhow::Result<Vec<u16>> {
             return Ok(ports);
         }
     }
-    bail!("no {count} free ports were found between {} and {}", ANYWHERE.start, ANYWHERE.end)
+    bail!("cannot find {count} free ports between {} and {}", ANYWHERE.start, ANYWHERE.end)
 }
 
 fn first_free(count: usize) -> anyhow::Result<Vec<u16>> {
@@ -249,7 +250,7 @@ fn first_free(count: usize) -> anyhow::Result<Vec<u16>> {
             return Ok(ports);
         }
     }
-    bail!("no {count} free ports from {FIRST} on; say where with --port")
+    bail!("cannot find {count} free ports starting at {FIRST}; set --port")
 }
 
 #[cfg(test)]
@@ -259,7 +260,7 @@ mod tests {
     #[test]
     fn nobody_chooses_what_somebody_else_has_chosen() {
         let ports = anywhere(8).unwrap();
-        assert!(ports.iter().all(|port| listen(*port).is_ok()), "nobody listens yet");
+        assert!(ports.iter().all(|port| listen(*port).is_ok()), "ports are not bound yet");
         assert!(!take(&ports));
         assert!(!take(&ports[7..]));
         let next = Ports { proxies: vec![ports[0] - 1], ..Ports::default() };

@@ -1,4 +1,4 @@
-//! The checks, each through our own client.
+//! The checks of `orrery verify`, run with the built-in gRPC client.
 
 use std::time::{Duration, Instant};
 
@@ -25,29 +25,29 @@ use base::proto::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 
-/// A check takes a few round trips around the earth.
+/// Timeout for one check, which takes a few intercontinental round trips.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a member that has just been started may take to be known to the leader.
+/// Time allowed for a newly started member to connect to the leader.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two looks for a leader.
+/// Interval between status polls.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Prefix of what is written, and deleted in the end.
+/// Prefix of the test keys, which are deleted afterwards.
 const OWN: &str = "orrery/verify/";
 
-/// Prefix of what Kubernetes writes.
+/// Prefix of Kubernetes' keys.
 const REGISTRY: &str = "/registry";
 
-/// A key of no kind that Kubernetes has; deleted in the end like the others.
+/// A test key that matches no Kubernetes resource type. Also deleted afterwards.
 const IN_REGISTRY: &str = "/registry/orrery/verify";
 
 const LEASE_TTL_SECS: i64 = 60;
 
-/// A connection to one member of each region, and to every member.
+/// Connections to every member, with one selected per region.
 pub(super) struct Connections {
-    /// In the order of priorities.
+    /// In priority order.
     regions: Vec<(String, anyhow::Result<Channel>)>,
     /// Region, name, connection.
     members: Vec<(String, String, anyhow::Result<Channel>)>,
@@ -62,7 +62,7 @@ impl Connections {
         });
         let opening = own.map(|endpoint| async move {
             let channel = timeout(CHECK_TIMEOUT, output.connect(&endpoint.url)).await;
-            let channel = channel.unwrap_or_else(|_| bail!("{}: no answer", endpoint.url));
+            let channel = channel.unwrap_or_else(|_| bail!("{}: timed out", endpoint.url));
             (endpoint.member_region, endpoint.member, channel)
         });
         let members = join_all(opening).await;
@@ -90,12 +90,12 @@ impl Connections {
         checks.push(done("lock", &last, self.lock()).await);
         checks.push(done("lease", &last, self.lease()).await);
         checks.push(done("watch", &last, self.watch()).await);
-        // Best effort: what is left does not hurt.
+        // Best effort: leftover keys are harmless.
         let _ = timeout(CHECK_TIMEOUT, self.clean()).await;
         checks
     }
 
-    /// A witness serves no clients, so it can't be asked; the leader says whether it hears of it.
+    /// Checks that the leader reports the witness as connected, since a witness serves no clients.
     pub(super) async fn check_witness(&self, state: &State) -> Option<Check> {
         let witness = state.plan.members.iter().find(|seat| seat.role == Role::Witness)?;
         Some(done("witness", &witness.region, self.hears_of(&witness.name)).await)
@@ -127,12 +127,12 @@ impl Connections {
         self.channel(0)
     }
 
-    /// The region with the least priority, from which most is far.
+    /// Returns the channel of the lowest-priority region, usually the most remote.
     fn last(&self) -> anyhow::Result<Channel> {
         self.channel(self.regions.len().saturating_sub(1))
     }
 
-    /// One of the keys is written before, so that there is a value to leave out.
+    /// Checks a keys-only range. Writes a key first, so that there is a value to omit.
     async fn keys_only(&self) -> anyhow::Result<String> {
         let mut client = KvClient::new(self.first()?);
         let (key, value) = (Bytes::from(IN_REGISTRY), Bytes::from("left out"));
@@ -140,11 +140,12 @@ impl Connections {
         let request = RangeRequest { keys_only: true, ..prefix(REGISTRY) };
         let kvs = client.range(request).await?.into_inner().kvs;
         ensure!(kvs.iter().any(|kv| kv.key == key), "{IN_REGISTRY} is missing");
-        ensure!(kvs.iter().all(|kv| kv.value.is_empty()), "keys came with values");
-        Ok(format!("{} keys under {REGISTRY} beside the check's own", kvs.len() - 1))
+        ensure!(kvs.iter().all(|kv| kv.value.is_empty()), "keys-only range returned values");
+        Ok(format!("{} keys under {REGISTRY}, excluding the test key", kvs.len() - 1))
     }
 
-    /// A write through one region is read through each: strongly, so none may have missed it.
+    /// Writes in one region and reads in all. The reads are linearizable, so each must see the
+    /// write.
     async fn write_and_read(&self, at: usize) -> anyhow::Result<String> {
         let (key, value) = (own(&format!("region-{at}")), Bytes::from(at.to_string()));
         let start = Instant::now();
@@ -158,13 +159,13 @@ impl Connections {
             let response = KvClient::new(self.channel(reader)?).range(request).await;
             let response = response.with_context(|| format!("read through {region}"))?.into_inner();
             let found = response.kvs.first().map(|kv| &kv.value);
-            ensure!(found == Some(&value), "a read through {region} misses the write");
+            ensure!(found == Some(&value), "stale read in {region}");
             if reader == at {
                 read = start.elapsed();
             }
         }
         let (wrote, read) = (wrote.as_millis(), read.as_millis());
-        Ok(format!("written in {wrote} ms, read in {read} ms, and through every region"))
+        Ok(format!("written in {wrote} ms, read in {read} ms, visible in every region"))
     }
 
     async fn lock(&self) -> anyhow::Result<String> {
@@ -177,7 +178,7 @@ impl Connections {
         let left = KvClient::new(self.first()?).range(request).await?.into_inner().count;
         ensure!(left == 0, "the lock is still held");
         self.revoke(lease).await?;
-        Ok("taken and given back".to_owned())
+        Ok("acquired and released".to_owned())
     }
 
     async fn lease(&self) -> anyhow::Result<String> {
@@ -187,7 +188,7 @@ impl Connections {
         let mut kv = KvClient::new(self.last()?);
         kv.put(put).await?;
         let mut client = LeaseClient::new(self.last()?);
-        // The stream stays open after the request, as clients keep it.
+        // Keep the stream open after the request, as real clients do.
         let requests = once(LeaseKeepAliveRequest { id }).chain(tokio_stream::pending());
         let answer = client.lease_keep_alive(requests).await?.into_inner().message().await?;
         let ttl = answer.map_or(0, |answer| answer.ttl);
@@ -195,8 +196,8 @@ impl Connections {
         self.revoke(id).await?;
         let request = RangeRequest { key, ..RangeRequest::default() };
         let left = kv.range(request).await?.into_inner().count;
-        ensure!(left == 0, "its key is still there");
-        Ok("granted, kept alive, revoked; its key is gone".to_owned())
+        ensure!(left == 0, "key still exists after lease revocation");
+        Ok("granted, kept alive, revoked; key deleted".to_owned())
     }
 
     async fn grant(&self) -> anyhow::Result<i64> {
@@ -209,25 +210,25 @@ impl Connections {
         Ok(())
     }
 
-    /// Seen in the last region, written through the first.
+    /// Watches in the last region for a write made in the first.
     async fn watch(&self) -> anyhow::Result<String> {
         let (key, value) = (own("watch"), Bytes::from("seen"));
         let create = WatchCreateRequest { key: key.clone(), ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = iter([request]).chain(tokio_stream::pending());
         let mut stream = WatchClient::new(self.last()?).watch(requests).await?.into_inner();
-        let created = stream.message().await?.context("the watch ended")?;
+        let created = stream.message().await?.context("watch stream closed")?;
         ensure!(created.created, "the watch was not created: {}", created.cancel_reason);
         let start = Instant::now();
         let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
         KvClient::new(self.first()?).put(put).await?;
         loop {
-            let response = stream.message().await?.context("the watch ended")?;
+            let response = stream.message().await?.context("watch stream closed")?;
             ensure!(!response.canceled, "the watch was canceled: {}", response.cancel_reason);
             let mut values = response.events.iter().filter_map(|event| event.kv.as_ref());
             if values.any(|kv| kv.value == value) {
                 let (took, from) = (start.elapsed().as_millis(), &self.regions[0].0);
-                return Ok(format!("a write through {from} seen {took} ms after it was sent"));
+                return Ok(format!("write in {from} observed after {took} ms"));
             }
         }
     }
@@ -236,18 +237,18 @@ impl Connections {
         let mut client = KvClient::new(self.first()?);
         let RangeRequest { key, range_end, .. } = prefix(OWN);
         client.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
-        // Only this one: others may have keys with this prefix.
+        // Delete only this key: the prefix is shared with Kubernetes.
         let key = Bytes::from(IN_REGISTRY);
         client.delete_range(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }).await?;
         Ok(())
     }
 
-    /// The status of each member, by what it says of itself.
+    /// Returns each member's self-reported status.
     pub(super) async fn standings(&self) -> Vec<Standing> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         loop {
             let standings = self.look().await;
-            // Between two leaders there is none for a moment.
+            // Retry, because there is briefly no leader during an election.
             if standings.iter().any(|standing| standing.is_leader) || Instant::now() >= deadline {
                 return standings;
             }
@@ -291,7 +292,7 @@ async fn done(
     work: impl Future<Output = anyhow::Result<String>>,
 ) -> Check {
     let result = timeout(CHECK_TIMEOUT, work).await;
-    let result = result.unwrap_or_else(|_| bail!("no answer within {CHECK_TIMEOUT:?}"));
+    let result = result.unwrap_or_else(|_| bail!("timed out after {CHECK_TIMEOUT:?}"));
     Check { check, region: region.to_owned(), outcome: result.into() }
 }
 
@@ -299,7 +300,7 @@ fn own(name: &str) -> Bytes {
     Bytes::from(format!("{OWN}{name}"))
 }
 
-/// All keys with this prefix, whose last byte is never the greatest there is.
+/// Returns a range request for a prefix, which must not end in 0xff.
 fn prefix(start: &str) -> RangeRequest {
     let mut end = start.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {

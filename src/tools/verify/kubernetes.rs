@@ -1,4 +1,4 @@
-//! Nodes, where a control plane runs on the cluster.
+//! Checks Kubernetes node readiness, if the cluster has a control plane.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use crate::{
 
 const CHECK: &str = "kubectl get nodes";
 
-/// One for each region that has a kubeconfig.
+/// Runs one check for each region that has a kubeconfig.
 pub(super) async fn check_all(output: &Output, state: &State) -> Vec<Check> {
     let folder = output.path(cluster_dir::KUBECONFIG);
     let entries = fs::read_dir(&folder).into_iter().flatten().filter_map(Result::ok);
@@ -23,7 +23,7 @@ pub(super) async fn check_all(output: &Output, state: &State) -> Vec<Check> {
     files.retain(|path| path.extension().is_some_and(|it| it == "json"));
     files.sort();
     if files.is_empty() {
-        let outcome = Outcome::Skipped("no control plane was started on it".to_owned());
+        let outcome = Outcome::Skipped("no control plane".to_owned());
         return vec![Check { check: CHECK, region: String::new(), outcome }];
     }
     let check = async |path: &Path| {

@@ -1,26 +1,27 @@
-//! The one request that a proxy takes: CONNECT, with the name of the member that asks as the user.
+//! Parser for HTTP CONNECT, the only method the proxy supports. The proxy user name identifies the
+//! calling member.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Ours has 150 bytes, Go's as many.
+/// Maximum size of a request head. Orrery and Go both send about 150 bytes.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 
-/// Where a client wants to go, and which member it says it is.
+/// A parsed CONNECT request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Connect {
     pub(super) host: String,
     pub(super) port: u16,
-    /// The user of the proxy's URL.
+    /// The user name from the proxy URL, which names the calling member.
     pub(super) user: Option<String>,
 }
 
-/// A proxy's refusal, as the client gets it.
+/// An HTTP error response from the proxy.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) status: &'static str,
-    /// RFC 9209's type of error, where there is one.
+    /// The RFC 9209 proxy error type, if any.
     pub(super) error: Option<&'static str>,
     pub(super) text: String,
 }
@@ -46,7 +47,8 @@ impl Refusal {
     }
 }
 
-/// Reads a request and what the client has already said after it. `None` when the client leaves.
+/// Reads a request head, and returns it with any bytes that follow. Returns `None` if the client
+/// disconnects.
 pub(super) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Option<(Result<Connect, Refusal>, Bytes)> {
@@ -72,10 +74,10 @@ fn parse(head: &str) -> Result<Connect, Refusal> {
     let mut words = lines.next().unwrap_or_default().split(' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     if !words.next().is_some_and(|version| version.starts_with("HTTP/1.")) {
-        return Err(bad("no HTTP"));
+        return Err(bad("not an HTTP/1 request"));
     }
     if method != "CONNECT" {
-        let text = "members are reached by CONNECT, so by https:// URLs";
+        let text = "only CONNECT is supported; use https:// URLs";
         return Err(Refusal::new("405 Method Not Allowed", text));
     }
     let (host, port) = target.rsplit_once(':').ok_or_else(|| bad("expected host:port"))?;
@@ -89,7 +91,8 @@ fn parse(head: &str) -> Result<Connect, Refusal> {
     Ok(Connect { host: host.to_owned(), port, user })
 }
 
-/// No member is kept out, so there is no password to look at.
+/// Extracts the user name from Basic credentials. There is no access control, so the password is
+/// ignored.
 fn user(authorization: &str) -> Option<String> {
     let (scheme, code) = authorization.split_once(' ')?;
     let plain = BASE64_STANDARD.decode(code.trim()).ok()?;

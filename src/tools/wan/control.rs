@@ -1,11 +1,12 @@
-//! The socket that takes faults and topologies: one JSON object to a line, answered by one.
+//! The control socket, for injecting faults and loading topologies. Each request and response is
+//! one line of JSON.
 //!
 //! ```text
 //! {"do": "set", "fault": {"from": {"region": "eastus"}, "to": "elsewhere", "ways": "both",
 //!  "effect": "cut"}, "leaseMs": 60000}
-//! {"do": "clear", "id": 1}      all of them without an id
+//! {"do": "clear", "id": 1}              omit the id to clear all faults
 //! {"do": "show"}
-//! {"do": "load", "topology": {...}}     as the file has it that the network began with
+//! {"do": "load", "topology": {...}}     same format as the topology file
 //! ```
 
 use std::{io, path::Path, sync::Arc, time::Duration};
@@ -24,13 +25,13 @@ use super::{
     topology::Topology,
 };
 
-/// A topology of fifteen members in as many regions has thirty thousand bytes.
+/// Maximum request size. A topology of 15 members in 15 regions takes 30 kB.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
-/// Most callers at a time.
+/// Maximum concurrent control connections.
 const CALLERS_MAX: usize = 32;
 
-/// Between two attempts to accept where the process may open no more files.
+/// Backoff after `accept` fails, typically for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -38,12 +39,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) enum Request {
     Set {
         fault: Fault,
-        /// How long the fault holds unless it is cleared before.
+        /// Time after which the fault is cleared automatically.
         #[serde(default)]
         lease_ms: Option<u64>,
     },
     Clear {
-        /// All of them if there is none.
+        /// `None` clears all faults.
         #[serde(default)]
         id: Option<u64>,
     },
@@ -53,7 +54,7 @@ pub(crate) enum Request {
     },
 }
 
-/// The faults that were set, cleared, or are in force.
+/// The faults that were set, were cleared or are active, or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Answer {
@@ -61,7 +62,7 @@ pub(crate) enum Answer {
     Refused { error: String },
 }
 
-/// Returns when no caller can connect any more, which is never.
+/// Serves the control socket. Never returns in practice.
 pub(super) async fn serve(listener: UnixListener, world: Arc<World>) {
     let callers = Arc::new(Semaphore::new(CALLERS_MAX));
     while let Ok(permit) = callers.clone().acquire_owned().await {
@@ -71,7 +72,7 @@ pub(super) async fn serve(listener: UnixListener, world: Arc<World>) {
         };
         let world = world.clone();
         tokio::spawn(async move {
-            let _ = converse(stream, &world).await; // the caller has left
+            let _ = converse(stream, &world).await; // the client disconnected
             drop(permit);
         });
     }
@@ -88,7 +89,7 @@ async fn converse(stream: UnixStream, world: &Arc<World>) -> io::Result<()> {
         }
         let answer = match serde_json::from_str(&line) {
             Ok(request) => world.obey(request),
-            Err(error) => Answer::Refused { error: format!("not a request: {error}") },
+            Err(error) => Answer::Refused { error: format!("invalid request: {error}") },
         };
         let mut text = serde_json::to_string(&answer)?;
         text.push('\n');
@@ -139,7 +140,7 @@ impl Topology {
     }
 }
 
-/// Asks the process behind that socket.
+/// Sends `request` to the emulator listening on `socket`.
 pub(crate) async fn ask(socket: &Path, request: &Request) -> anyhow::Result<Answer> {
     let mut text = serde_json::to_string(request)?;
     text.push('\n');

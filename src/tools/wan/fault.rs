@@ -1,4 +1,4 @@
-//! What is wrong between regions and members, from when, and for how long.
+//! Network faults between regions, zones and members, and their effect on a link.
 
 use std::{
     sync::{
@@ -11,10 +11,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::sleep};
 
-/// Each byte that passes looks at every fault, so there are few.
+/// Maximum active faults. Kept small because forwarding scans all of them.
 pub(crate) const FAULTS_MAX: usize = 256;
 
-/// Where one end of a connection is. A client in a region is not a member.
+/// The location of one end of a connection. Clients have only a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Spot {
     pub(crate) region: String,
@@ -22,25 +22,25 @@ pub(crate) struct Spot {
     pub(crate) member: Option<String>,
 }
 
-/// A part of the network: `{"region": "eastus"}`, `{"zone": "eastus/1"}`, `{"member": "eastus-0"}`
-/// or `"elsewhere"`, which is all that is not in the other part.
+/// Selects part of the network: `{"region": "eastus"}`, `{"zone": "eastus/1"}`, `{"member":
+/// "eastus-0"}` or `"elsewhere"`, the complement of the fault's other selector.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Part {
     Region(String),
-    /// Region, slash, zone.
+    /// `REGION/ZONE`.
     Zone(String),
     Member(String),
     Elsewhere,
 }
 
-/// What happens to bytes on their way.
+/// The effect of a fault on traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Effect {
-    /// They are held, and neither end is told: new connections hang, old ones stall.
+    /// Holds traffic without notifying either end: new connections hang and open ones stall.
     Cut,
-    /// They take this much longer, each way.
+    /// Adds this latency in each affected direction.
     #[serde(rename_all = "camelCase")]
     Slow { added_ms: u64 },
 }
@@ -48,7 +48,7 @@ pub(crate) enum Effect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Ways {
-    /// From one part to the other.
+    /// Only traffic from `from` to `to`.
     One,
     Both,
 }
@@ -62,20 +62,20 @@ pub(crate) struct Fault {
     pub(crate) effect: Effect,
 }
 
-/// A fault that is in force.
+/// A fault that has been injected and not yet cleared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Standing {
     pub(crate) id: u64,
     pub(crate) fault: Fault,
-    /// From when on, by this machine's clock.
+    /// Start time, by the local clock.
     pub(crate) since_unix_ms: u64,
-    /// When it undoes itself, if it does.
+    /// Expiry time, if the fault has a lease.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) until_unix_ms: Option<u64>,
 }
 
-/// All faults in force. Clones share them.
+/// The set of active faults. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults(Arc<Shared>);
 
@@ -86,19 +86,20 @@ struct Shared {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{FAULTS_MAX} faults are in force, which is as many as there may be")]
+#[error("too many active faults (limit {FAULTS_MAX})")]
 pub(crate) struct TooMany;
 
 impl Default for Faults {
     fn default() -> Faults {
-        // Not from 0 on: clearing a fault of an earlier process must not hit one of this process.
+        // Seed IDs from the clock, so that a stale ID from an earlier process cannot clear a new
+        // fault.
         let (standing, last_id) = (watch::Sender::new(Vec::new()), AtomicU64::new(unix_ms()));
         Faults(Arc::new(Shared { standing, last_id }))
     }
 }
 
 impl Faults {
-    /// In force when this returns; undone by itself after the lease, if there is one.
+    /// Activates `fault` immediately. It is cleared automatically after `lease`, if given.
     pub(crate) fn set(&self, fault: Fault, lease: Option<Duration>) -> Result<Standing, TooMany> {
         let id = self.0.last_id.fetch_add(1, Relaxed) + 1;
         let now = unix_ms();
@@ -124,7 +125,7 @@ impl Faults {
         Ok(standing)
     }
 
-    /// Undoes one or all; returns those that were in force.
+    /// Clears one fault, or all for `None`. Returns the cleared faults.
     pub(crate) fn clear(&self, id: Option<u64>) -> Vec<Standing> {
         let mut cleared = Vec::new();
         self.0.standing.send_if_modified(|all| {
@@ -163,7 +164,7 @@ impl Part {
 }
 
 impl Fault {
-    /// Whether it concerns bytes on this way.
+    /// Returns true if the fault affects traffic from `from` to `to`.
     fn concerns(&self, from: &Spot, to: &Spot) -> bool {
         match self.ways {
             Ways::One => self.leads(from, to),
@@ -180,7 +181,7 @@ impl Fault {
     }
 }
 
-/// The way from one spot to another, as it is now.
+/// A one-way link between two localities, which tracks the active faults.
 pub(crate) struct Link {
     from: Spot,
     to: Spot,
@@ -189,7 +190,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// How long bytes take that leave now.
+    /// Returns the current one-way delay.
     pub(crate) fn delay(&self) -> Duration {
         let standing = self.standing.borrow();
         let added = self.concerning(&standing).map(|effect| match effect {
@@ -208,10 +209,10 @@ impl Link {
         standing.iter().filter(concerns).map(|it| &it.fault.effect)
     }
 
-    /// Returns when faults have changed since the last call, or since the link was made.
+    /// Waits until the faults have changed since the last call, or since the link was created.
     pub(crate) async fn changed(&mut self) {
         if self.standing.changed().await.is_err() {
-            // Nothing can change faults any more.
+            // The sender is gone, so the faults cannot change again.
             std::future::pending::<()>().await;
         }
     }
@@ -221,7 +222,7 @@ impl Link {
 mod tests {
     use super::*;
 
-    /// `region`, `region/zone` or `region/zone/member`.
+    /// Parses `region`, `region/zone` or `region/zone/member`.
     fn spot(text: &str) -> Spot {
         let mut parts = text.split('/').map(str::to_owned);
         Spot { region: parts.next().unwrap(), zone: parts.next(), member: parts.next() }
@@ -276,7 +277,7 @@ mod tests {
         assert_eq!(faults.clear(Some(cut.id)), [cut]);
         link.changed().await;
         assert!(!link.is_cut());
-        link.changed().await; // the lease
+        link.changed().await; // the lease expires
         assert_eq!(link.delay(), Duration::from_millis(15));
         assert_eq!(faults.clear(None).len(), 1);
         assert_eq!(link.delay(), Duration::from_millis(10));

@@ -1,4 +1,4 @@
-//! A connection's beginning: there and back like TCP's first packets, and like them held by a cut.
+//! Emulates the TCP handshake: connecting takes one round trip, and stalls during a partition.
 
 use std::io;
 
@@ -13,28 +13,29 @@ use super::{
     timer::Timer,
 };
 
-/// What a client may say before it has an answer; a TLS hello has half a kilobyte.
+/// Maximum bytes buffered from a client before the target is connected. A TLS ClientHello is about
+/// 0.5 kB.
 const EARLY_BYTES_MAX: usize = 64 << 10;
 
-/// A way from one end to the other, and the address of the target.
+/// The two ends of a connection, and the target's address.
 pub(super) struct Way {
     pub(super) from: Spot,
     pub(super) to: Spot,
-    /// Where the target really is.
+    /// The target's real host.
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-/// How an attempt to reach the target ended.
+/// The outcome of connecting to the target.
 pub(super) enum Opened {
     Open(TcpStream),
     Refused(Refusal),
-    /// The client has left in the meantime.
+    /// The client disconnected first.
     Left,
 }
 
 impl Way {
-    /// Reaches the target, which takes a round trip.
+    /// Connects to the target, which takes one emulated round trip.
     pub(super) async fn open(
         &self,
         world: &World,
@@ -64,12 +65,12 @@ impl Way {
             Refusal::gateway(error_type, format!("{}:{}: {error}", self.host, self.port))
         };
         let stream = connected.map_err(refused)?;
-        // Delays are ours to make, not those of small packets that wait for company.
+        // Disable Nagle's algorithm, so that the only delay is the emulated one.
         stream.set_nodelay(true).map_err(refused)?;
         Ok(stream)
     }
 
-    /// Carries bytes both ways until both ends have closed, or one is gone.
+    /// Forwards bytes in both directions until both ends have closed or one has failed.
     pub(super) async fn carry(
         &self,
         world: &World,
@@ -83,12 +84,12 @@ impl Way {
         let there = pipe::carry(from_client, to_target, early.freeze(), there, Timer::fine());
         let back =
             pipe::carry(from_target, to_client, BytesMut::new().freeze(), back, Timer::fine());
-        // An end that takes no more is gone; the other way ends when its last bytes arrive.
+        // A write error means that end is gone. The other direction still delivers its last bytes.
         let _ = tokio::join!(there, back);
     }
 }
 
-/// One packet, one way.
+/// Waits as long as one packet takes to cross `link`.
 async fn travel(link: &mut Link, timer: &Timer) {
     timer.until(Instant::now() + link.delay()).await;
     while link.is_cut() {
@@ -96,7 +97,7 @@ async fn travel(link: &mut Link, timer: &Timer) {
     }
 }
 
-/// Returns when the client closes; keeps what it says.
+/// Waits until the client closes the connection, buffering its bytes in `early`.
 async fn hung_up(client: &mut TcpStream, early: &mut BytesMut) {
     while early.len() < EARLY_BYTES_MAX {
         if client.read_buf(early).await.unwrap_or(0) == 0 {

@@ -1,4 +1,4 @@
-//! Where connections come in: a region's proxy, and relays.
+//! Listeners of the WAN emulator: regional proxies and relays.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,13 +17,13 @@ use super::{
     topology::{Region, Relay, Seat, Topology},
 };
 
-/// How long a client may take to say what it wants.
+/// Timeout for reading the CONNECT request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two attempts to accept where the process may open no more files.
+/// Backoff after `accept` fails, typically for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A way in.
+/// The role of a listening port.
 #[derive(Clone, Debug)]
 pub(super) enum Door {
     Proxy { region: String },
@@ -40,7 +40,7 @@ impl fmt::Display for Door {
 }
 
 impl Topology {
-    /// All doors, with where they are.
+    /// Returns all listeners with their addresses.
     pub(super) fn doors(&self) -> Vec<(SocketAddr, Door)> {
         let proxy = |it: &Region| (it.proxy, Door::Proxy { region: it.name.clone() });
         let relay = |it: &Relay| {
@@ -51,7 +51,7 @@ impl Topology {
     }
 }
 
-/// Returns when the topology has no such door any more.
+/// Serves `listener` until its address is removed from the topology.
 pub(super) async fn serve(listener: TcpListener, at: SocketAddr, world: Arc<World>) {
     let mut topology = world.topology.subscribe();
     loop {
@@ -64,7 +64,7 @@ pub(super) async fn serve(listener: TcpListener, at: SocketAddr, world: Arc<Worl
     }
 }
 
-/// Returns when no connection is let in any more, which is never.
+/// Accepts connections. Never returns in practice.
 async fn let_in(listener: &TcpListener, door: &Door, world: &Arc<World>) {
     loop {
         let permit = world.connections.clone().acquire_owned().await;
@@ -75,7 +75,7 @@ async fn let_in(listener: &TcpListener, door: &Door, world: &Arc<World>) {
         };
         let (door, world) = (door.clone(), world.clone());
         tokio::spawn(async move {
-            // A client that fails here has left, or will see that the connection is closed.
+            // On error, the client has either disconnected or will see the connection close.
             let _ = door.enter(stream, &world).await;
             drop(permit);
         });
@@ -95,7 +95,7 @@ impl Door {
                 let mut early = BytesMut::new();
                 match way.open(world, &mut stream, &mut early).await {
                     Opened::Open(target) => way.carry(world, stream, target, early).await,
-                    // As a refused connection looks to one that was let in already.
+                    // A reset is the closest match to a refusal once the client is accepted.
                     Opened::Refused(_) => stream.set_zero_linger()?,
                     Opened::Left => {}
                 }
@@ -132,7 +132,7 @@ async fn refuse(mut stream: TcpStream, refusal: &Refusal) -> io::Result<()> {
     stream.shutdown().await
 }
 
-/// The way from the client to the member that it asks for.
+/// Resolves a CONNECT request to a route from the client to the target member.
 fn find(region: &str, connect: &Connect, world: &World) -> Result<Way, Refusal> {
     let nobody = || Refusal::gateway("dns_error", format!("{}: no such member", connect.host));
     let topology = world.topology();

@@ -1,21 +1,21 @@
-//! Round trips between regions.
+//! The matrix of round-trip times between regions.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Between two machines of one region, in zones of their own, in milliseconds.
+/// Default round-trip time between zones of one region, in milliseconds.
 const WITHIN_A_REGION: f64 = 1.0;
 
-/// More than on any network on earth, and so a typing error.
+/// Larger values exceed any real network and are rejected as typos.
 const ROUND_TRIP_MAX: f64 = 60_000.0;
 
-/// Measuring from both ends gives two values. One beyond twice the other and this many milliseconds
-/// is a typing error.
+/// The two directions of a pair may be measured separately. A value above twice the other plus this
+/// many milliseconds is rejected as a typo.
 const DIFFERENCE_MAX: f64 = 10.0;
 
-/// The round trips that Azure published for April 2024, in milliseconds, under ARM's names of
-/// locations: half the table, since a round trip is the same both ways. -1 is not known.
+/// Azure's published round-trip times for April 2024, in milliseconds, by ARM location name. The
+/// matrix is symmetric, so only the lower triangle is listed. -1 means unknown.
 #[rustfmt::skip] // a table
 const BUILT_IN: &[(&str, &[f64])] = &[
     ("centralus",     &[]),
@@ -31,9 +31,9 @@ const BUILT_IN: &[(&str, &[f64])] = &[
     ("brazilsouth",   &[149.0, 118.0, 117.0, 184.0, 171.0, 186.0, 180.0, 281.0, 342.0, 311.0]),
 ];
 
-/// `milliseconds[i][j]` is the round trip from `names[i]` to `names[j]` and back; `null` where it
-/// is not known or is given in the opposite cell. Where both are given their mean counts. On the
-/// diagonal it is that within a region.
+/// `milliseconds[i][j]` is the round-trip time between `names[i]` and `names[j]`, or `null` if it
+/// is unknown or given in the opposite cell. If both cells are set, their mean is used. The
+/// diagonal holds the intra-region time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Matrix {
@@ -53,17 +53,17 @@ pub(crate) enum Error {
     Name(String),
     #[error("{from} to {to}: {value} is not a valid round trip: expected 0 to 60000 milliseconds")]
     Value { from: String, to: String, value: f64 },
-    #[error("{from} to {to}: {one} ms one way round and {other} ms the other")]
+    #[error("{from} to {to}: {one} ms, but {other} ms in the opposite direction")]
     Differ { from: String, to: String, one: f64, other: f64 },
 }
 
-/// `East US` and `eastus` are one location.
+/// Normalizes a location name: `East US` becomes `eastus`.
 pub(crate) fn location_name(text: &str) -> String {
     text.split_whitespace().collect::<String>().to_lowercase()
 }
 
 impl Matrix {
-    /// Azure's.
+    /// Returns Azure's matrix.
     pub(crate) fn built_in() -> Matrix {
         let names = BUILT_IN.iter().map(|(name, _)| (*name).to_owned()).collect();
         let size = BUILT_IN.len();
@@ -115,7 +115,7 @@ impl Matrix {
         &self.names
     }
 
-    /// `None` for regions that it does not have, and pairs that it knows nothing of.
+    /// Returns the round-trip time, or `None` if a region or the pair is unknown.
     pub(crate) fn round_trip(&self, one: &str, other: &str) -> Option<Duration> {
         let at = |name: &str| self.names.iter().position(|known| known == name);
         let (one, other) = (at(one)?, at(other)?);
@@ -128,7 +128,7 @@ impl Matrix {
         Some(Duration::from_secs_f64(milliseconds / 1000.0))
     }
 
-    /// The part of it for these regions.
+    /// Returns the submatrix for `regions`.
     pub(crate) fn of(&self, regions: &[String]) -> Matrix {
         let cell = |one: &String, other: &String| {
             self.round_trip(one, other).map(|it| it.as_secs_f64() * 1000.0)
@@ -139,7 +139,7 @@ impl Matrix {
 }
 
 impl Matrix {
-    /// Two regions that both matrices know, with different round trips between them.
+    /// Returns a pair of regions for which the two matrices have different round-trip times.
     pub(crate) fn contradiction(&self, other: &Matrix) -> Option<(&str, &str)> {
         let pairs = self.names.iter().flat_map(|one| self.names.iter().map(move |to| (one, to)));
         let differ = |(one, to): &(&String, &String)| {
@@ -149,8 +149,8 @@ impl Matrix {
         pairs.into_iter().find(differ).map(|(one, to)| (one.as_str(), to.as_str()))
     }
 
-    /// For the regions of both. Where neither knows the way from a region of one to a region of the
-    /// other, it is as long as the longest that is known.
+    /// Returns a matrix with the regions of both. Pairs that neither defines fall back to Azure's
+    /// value, then to the longest known time.
     pub(crate) fn joined(&self, other: &Matrix) -> Matrix {
         let new = other.names.iter().filter(|name| !self.names.contains(name));
         let names: Vec<String> = self.names.iter().chain(new).cloned().collect();
@@ -222,7 +222,7 @@ mod tests {
         );
         refuses(
             r#"{"names":["a","b"],"milliseconds":[[1,85],[850,1]]}"#,
-            "b to a: 850 ms one way round and 85 ms",
+            "b to a: 850 ms, but 85 ms",
         );
     }
 

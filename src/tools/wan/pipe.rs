@@ -1,4 +1,4 @@
-//! One direction of a connection: bytes arrive as late as the way is long, in order.
+//! One direction of an emulated connection: delivers bytes in order after the link's delay.
 
 use std::{collections::VecDeque, io};
 
@@ -10,29 +10,29 @@ use tokio::{
 
 use super::{fault::Link, timer::Timer};
 
-/// Bytes on their way in one direction of one connection; more wait in the sender's kernel. Over
-/// the longest way of the built-in matrix, 171 ms, this carries 98 MB/s.
+/// Maximum bytes in flight per direction; the rest wait in the sender's socket buffer. Allows 98
+/// MB/s at the longest built-in one-way delay of 171 ms.
 pub(super) const FLIGHT_BYTES_MAX: usize = 16 << 20;
 
-/// Most pieces on their way, so that many small ones cost no more than few large ones.
+/// Maximum chunks in flight, which bounds the overhead of many small writes.
 const FLIGHT_PARCELS_MAX: usize = 64 << 10;
 
-/// What is read at a time.
+/// Size of the read buffer.
 const READ_BYTES: usize = 64 << 10;
 
-/// What was read at one time.
+/// The bytes of one read, and their delivery time.
 struct Parcel {
     due: Instant,
     bytes: Bytes,
 }
 
-/// What is on its way.
+/// Chunks that have been read but not yet delivered.
 struct Flight {
     parcels: VecDeque<Parcel>,
     bytes: usize,
-    /// When the last byte that was read is due, before which nothing later may be.
+    /// Delivery time of the last chunk. Later chunks cannot be due earlier.
     last_due: Instant,
-    /// The sender has nothing more to say; the receiver learns it then.
+    /// Delivery time of EOF, once the sender has closed.
     end_due: Option<Instant>,
 }
 
@@ -42,7 +42,7 @@ impl Flight {
         Flight { parcels: VecDeque::new(), bytes: 0, last_due, end_due: None }
     }
 
-    /// When what leaves now arrives.
+    /// Returns the delivery time for bytes sent now.
     fn due(&mut self, link: &Link) -> Instant {
         self.last_due = self.last_due.max(Instant::now() + link.delay());
         self.last_due
@@ -56,7 +56,7 @@ impl Flight {
         }
     }
 
-    /// Whatever is on its way arrives as if it left now, if that is sooner: the way may be shorter.
+    /// Caps all delivery times at the link's current delay, which may have decreased.
     fn hasten(&mut self, link: &Link) {
         let latest = Instant::now() + link.delay();
         for parcel in &mut self.parcels {
@@ -70,7 +70,7 @@ impl Flight {
         self.bytes < FLIGHT_BYTES_MAX && self.parcels.len() < FLIGHT_PARCELS_MAX
     }
 
-    /// When something is to happen next.
+    /// Returns the delivery time of the next chunk or of EOF.
     fn next_due(&self) -> Option<Instant> {
         self.parcels.front().map(|parcel| parcel.due).or(self.end_due)
     }
@@ -83,11 +83,11 @@ impl Flight {
     }
 }
 
-/// Carries bytes until the sender ends, and the receiver has been told; `early` is what the sender
-/// has said already. A sender that breaks off ends for the receiver as one that is done.
+/// Forwards bytes until EOF has been delivered, starting with the already received `early` bytes. A
+/// read error is delivered as EOF.
 ///
 /// # Errors
-/// The receiver takes no more.
+/// Fails if a write to the receiver fails.
 pub(super) async fn carry(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -107,7 +107,7 @@ pub(super) async fn carry(
         if buffer.capacity() - buffer.len() < READ_BYTES / 16 {
             buffer.reserve(READ_BYTES);
         }
-        // Not borrowed, so that reading may add to it.
+        // Take the bytes out of the queue, so that it is not borrowed while reading.
         let mut first = match flight.parcels.front_mut() {
             Some(parcel) if is_due => std::mem::take(&mut parcel.bytes),
             Some(_) | None => Bytes::new(),
@@ -137,12 +137,12 @@ pub(super) async fn carry(
 }
 
 enum Event {
-    /// This many bytes have left.
+    /// Bytes read from the sender.
     Read(usize),
-    /// This many bytes have arrived.
+    /// Bytes written to the receiver.
     Written(usize),
-    /// Faults have changed.
+    /// The active faults changed.
     Changed,
-    /// Time has gone on.
+    /// The delivery timer fired.
     Moved,
 }

@@ -1,4 +1,4 @@
-//! The network between regions, by itself: pipes in time that is paused, proxies on loopback.
+//! Unit tests of the WAN emulator: pipes with a paused clock, and proxies on loopback.
 
 mod pipes;
 mod proxies;

@@ -1,4 +1,4 @@
-//! Waiting for a moment, more exactly than to the millisecond that the runtime's timers go by.
+//! A timer with finer resolution than tokio's 1 ms.
 
 use std::{
     io,
@@ -17,16 +17,16 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// A round trip has two waits, and a millisecond for each would be as much as the next zone is
-/// away.
+/// Timer for link delays. A round trip waits twice, so an error of 1 ms per wait would be as large
+/// as the latency between zones.
 pub(super) enum Timer {
-    /// The kernel's.
+    /// A kernel timerfd.
     Fine(AsyncFd<Clock>),
-    /// The runtime's: where time is paused, and where the process may open no more files.
+    /// tokio's timer. Used with a paused clock, or when no file descriptor is available.
     Coarse,
 }
 
-/// A timer of the kernel that is a file.
+/// Adapts `TimerFd` to `AsyncFd`.
 pub(super) struct Clock(TimerFd);
 
 impl AsRawFd for Clock {
@@ -39,14 +39,14 @@ impl Timer {
     pub(super) fn fine() -> Timer {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         let clock = TimerFd::new(ClockId::CLOCK_MONOTONIC, flags).map_err(io::Error::from);
-        #[expect(deprecated, reason = "its successor is unsafe; this file is nobody else's")]
+        #[expect(deprecated, reason = "the replacement is unsafe; the fd is not shared")]
         match clock.and_then(|clock| AsyncFd::new(Clock(clock))) {
             Ok(clock) => Timer::Fine(clock),
             Err(_) => Timer::Coarse,
         }
     }
 
-    /// Returns at that moment or soon after it, never before. May be dropped and begun anew.
+    /// Waits until `due`, and never returns early. Cancel-safe.
     pub(super) async fn until(&self, due: Instant) {
         let Timer::Fine(clock) = self else { return sleep_until(due).await };
         loop {
@@ -61,7 +61,7 @@ impl Timer {
             loop {
                 let Ok(mut ready) = clock.readable().await else { return sleep_until(due).await };
                 match clock.get_ref().0.wait() {
-                    // This was about an earlier wait, which was dropped.
+                    // Stale readiness from a cancelled wait.
                     Err(Errno::EAGAIN) => ready.clear_ready(),
                     Ok(()) | Err(_) => break,
                 }
@@ -83,7 +83,7 @@ mod tests {
         let long = Instant::now() + Duration::from_secs(600);
         tokio::select! {
             biased;
-            () = timer.until(long) => panic!("ten minutes are not over"),
+            () = timer.until(long) => panic!("timer fired early"),
             () = tokio::task::yield_now() => (),
         }
         for micros in [100, 1_000, 3_300] {

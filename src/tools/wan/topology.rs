@@ -1,4 +1,4 @@
-//! Regions and members, as a file names them.
+//! The WAN emulator's topology file: regions, members and relays.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -10,9 +10,9 @@ use base::region;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Topology {
-    /// The part of members' names before `.test`.
+    /// The label before `.test` in member hostnames.
     pub(crate) cluster: String,
-    /// The socket for faults, next to the file unless it is an absolute path.
+    /// Path of the control socket. A relative path is resolved against the topology file.
     pub(crate) control: PathBuf,
     pub(crate) regions: Vec<Region>,
     pub(crate) members: Vec<Seat>,
@@ -24,22 +24,22 @@ pub(crate) struct Topology {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Region {
     pub(crate) name: String,
-    /// Where processes in the region find their proxy.
+    /// Address of the region's HTTP proxy.
     pub(crate) proxy: SocketAddr,
 }
 
-/// Where a member is.
+/// A member and its location.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Seat {
     pub(crate) name: String,
     pub(crate) region: String,
     pub(crate) zone: String,
-    /// The host that it really listens on; the port is the one that is asked for.
+    /// The member's real host. The port comes from the CONNECT request.
     pub(crate) host: String,
 }
 
-/// A port that leads from a region to a member's port, for what cannot use a proxy.
+/// Forwards a port in `region` to a member, for clients that cannot use a proxy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Relay {
@@ -55,17 +55,17 @@ pub(crate) enum Error {
     Twice { what: &'static str, name: String },
     #[error("{what} {name:?}: {rule}", rule = region::NAME_RULE)]
     Name { what: &'static str, name: String },
-    #[error("{what} {name:?} names region {region:?}, which is not there")]
+    #[error("{what} {name:?} refers to unknown region {region:?}")]
     Region { what: &'static str, name: String, region: String },
-    #[error("a relay leads to member {0:?}, which is not there")]
+    #[error("a relay refers to unknown member {0:?}")]
     Member(String),
-    #[error("the round trip between {0} and {1} is not known")]
+    #[error("unknown round-trip time between {0} and {1}")]
     RoundTrip(String, String),
     #[error("matrix: {0}")]
     Matrix(#[from] matrix::Error),
 }
 
-/// The name by which members call each other, which only proxies know.
+/// Returns a member's hostname, which only the proxies can resolve.
 pub(crate) fn host_name(member: &str, region: &str, cluster: &str) -> String {
     format!("{member}.{region}.{cluster}.test")
 }
@@ -75,7 +75,7 @@ impl Topology {
         self.members.iter().find(|seat| seat.name == name)
     }
 
-    /// The member with this host name, as members' URLs have it.
+    /// Returns the member with this hostname.
     pub(super) fn resolve(&self, host: &str) -> Option<&Seat> {
         let host = host.to_ascii_lowercase();
         let mut members = self.members.iter();

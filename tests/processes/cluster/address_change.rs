@@ -1,4 +1,4 @@
-//! Members that come back at other addresses than the membership list has, and a copy of one.
+//! Tests of members that restart with new peer addresses, and of duplicate members.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +7,12 @@ use tokio::time::sleep;
 
 use testkit::{directory::copy, members::Cluster, port::Port};
 
-/// What must come true in the end has so long.
+/// Timeout for conditions that must eventually hold.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Waits until the membership list of a member has that one at its present address.
+/// Waits until member `via` lists member `i` at its current peer URL.
 async fn until_listed(cluster: &Cluster, through: usize, at: usize) {
     until_listed_at(cluster, through, at, &[cluster.peer_url(at)]).await;
 }
@@ -32,7 +32,7 @@ async fn until_listed_at(cluster: &Cluster, through: usize, at: usize, urls: &[S
     }
 }
 
-/// Waits until a member has this value by itself.
+/// Waits until a serializable read on the member returns `value`.
 async fn until_there(cluster: &Cluster, at: usize, value: &str) {
     let begin = Instant::now();
     loop {
@@ -41,7 +41,7 @@ async fn until_there(cluster: &Cluster, at: usize, value: &str) {
         if got.is_ok_and(|got| got.kvs().iter().any(|kv| kv.value() == value.as_bytes())) {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "m{at} does not follow");
+        assert!(begin.elapsed() < PATIENCE, "m{at} did not catch up");
         sleep(PAUSE).await;
     }
 }
@@ -58,7 +58,7 @@ async fn a_follower_that_comes_back_elsewhere_follows_and_is_listed_there() {
     until_there(&cluster, at, "1").await;
     until_listed(&cluster, leader, at).await;
 
-    // A change by hand counts more than flags that were there before it.
+    // A manual member update overrides flags that have not changed since.
     let members = cluster.client(leader).await.member_list().await.unwrap();
     let id = members.members().iter().find(|row| row.name() == format!("m{at}")).unwrap().id();
     let elsewhere = "http://127.0.0.1:1".to_owned();
@@ -89,8 +89,9 @@ async fn members_that_have_all_moved_find_each_other() {
     }
 }
 
-/// Their flags have each other's old address, so only the third member knows both new ones. It
-/// lacks entries, so one of the two must lead, and the other can't have the list changed by it.
+/// Each moved member has the other's old address, so only the third knows both new ones. The third
+/// lacks entries, so a moved member must lead, and the other cannot reach it directly to update the
+/// list.
 #[tokio::test]
 async fn two_members_that_move_together_find_each_other_through_the_third() {
     let mut cluster = Cluster::start(3).await;
@@ -102,7 +103,7 @@ async fn two_members_that_move_together_find_each_other_through_the_third() {
         cluster.move_peers(at);
         cluster.set_own_flags(at, &[&format!("--initial-cluster={}", old.join(","))]);
     }
-    // It has the new addresses in its flags.
+    // Member 2 has the new addresses in its flags.
     cluster.restart(&[0, 1, 2]).await.unwrap();
     for (through, at) in [(0, 1), (1, 0)] {
         until_listed(&cluster, through, at).await;
@@ -113,7 +114,7 @@ async fn two_members_that_move_together_find_each_other_through_the_third() {
 async fn members_that_have_taken_each_others_addresses_are_listed_there() {
     let mut cluster = Cluster::start(3).await;
     let all = cluster.indices();
-    // Two of them, and then all three in a ring.
+    // Swap two addresses, then rotate all three.
     for swaps in [&[[0, 1]][..], &[[0, 1], [1, 2]]] {
         for at in &all {
             cluster.stop(*at).await;

@@ -1,6 +1,6 @@
-//! A store of 1 GiB: how soon it serves again after SIGKILL, and how much memory it takes.
+//! Restart time after SIGKILL and memory usage, with a 1 GiB store.
 //!
-//! A command of its own, `make big-restart`, because it writes gigabytes.
+//! Run separately with `make big-restart`, because it writes gigabytes.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ const LOADERS: usize = 8;
 const FIRST_GET_LIMIT: Duration = Duration::from_secs(2);
 const MEMORY_LIMIT: u64 = 1 << 30;
 
-/// Long enough for any server to come back; the limit is asserted afterwards.
+/// Generous enough for any server to restart. The real limit is asserted afterwards.
 const GIVE_UP: Duration = Duration::from_secs(120);
 
 #[tokio::test]
@@ -65,7 +65,7 @@ async fn serves_soon_after_a_kill(members: usize) {
         mib(after_restart),
     ));
     assert!(first_get < FIRST_GET_LIMIT, "the first get took {first_get:?}");
-    assert!(while_loading.max(after_restart) < MEMORY_LIMIT, "memory is over the limit");
+    assert!(while_loading.max(after_restart) < MEMORY_LIMIT, "memory limit exceeded");
 }
 
 async fn load(endpoint: &str) {
@@ -79,7 +79,7 @@ async fn load(endpoint: &str) {
     }
 }
 
-/// Every value is different, so that compression does not make the store small.
+/// Writes one loader's keys. Values are random, so that compression cannot shrink the store.
 async fn load_share(mut client: Client, loader: usize) {
     for chunk in (loader..KEYS / KEYS_PER_TXN).step_by(LOADERS) {
         let puts = (0..KEYS_PER_TXN).map(|at| {
@@ -109,12 +109,12 @@ async fn time_to_first_get(endpoint: &str) -> Duration {
             assert_eq!(reply.kvs()[0].value(), value(last));
             return begin.elapsed();
         }
-        assert!(begin.elapsed() < GIVE_UP, "no get is answered");
+        assert!(begin.elapsed() < GIVE_UP, "timed out waiting for the first get");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// The most that any member's process has ever held.
+/// Returns the highest peak RSS of any member.
 fn most_memory(cluster: &Cluster) -> u64 {
     let peak = |at| machine::peak_resident_bytes(cluster.pid(at));
     cluster.indices().into_iter().map(peak).max().unwrap()

@@ -1,4 +1,4 @@
-//! Calls that their clients cancel while they wait for other members.
+//! Tests of calls that clients cancel while the call is waiting for other members.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use testkit::members::{Cluster, Setup};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Makes a call while these members are stopped. `None` if it had to wait and was cancelled.
+/// Runs `call` while the `paused` members are stopped. Returns `None` if it blocked and was
+/// cancelled.
 async fn call_while_paused<T>(
     cluster: &Cluster,
     paused: &[usize],
@@ -20,28 +21,28 @@ async fn call_while_paused<T>(
 ) -> Option<T> {
     cluster.pause(paused);
     let answer = timeout(Duration::from_millis(250), call).await.ok();
-    // The reset of the stream reaches the member.
+    // Let the stream reset reach the member.
     sleep(Duration::from_millis(100)).await;
     cluster.resume(paused);
     answer
 }
 
-/// Makes a call at the leader while the followers are stopped, and cancels it. Returns when what
-/// it proposed has been applied.
+/// Starts `call` on the leader while the followers are paused, and cancels it. Returns once its
+/// proposal has been applied.
 async fn cancel<T>(cluster: &Cluster, leader: usize, call: impl Future<Output = T>) {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    assert!(call_while_paused(cluster, &followers, call).await.is_none(), "it did not wait");
+    assert!(call_while_paused(cluster, &followers, call).await.is_none(), "call did not block");
     let (mut client, end) = (cluster.client(leader).await, Instant::now() + PATIENCE);
     while let Err(error) = client.delete("nothing", None).await {
         assert!(Instant::now() < end, "{error}");
     }
 }
 
-/// Returns once so many keys are in the queue of this name.
+/// Waits until the lock or election queue `name` has `count` keys.
 async fn until_queued(client: &mut Client, name: &str, count: i64) {
     let (end, options) = (Instant::now() + PATIENCE, GetOptions::new().with_prefix());
     while client.get(name, Some(options.clone())).await.unwrap().count() != count {
-        assert!(Instant::now() < end, "not {count} keys in the queue {name}");
+        assert!(Instant::now() < end, "queue {name} never had {count} keys");
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -84,10 +85,10 @@ async fn a_cancelled_put_does_not_keep_the_alarm_from_being_raised_again() {
     assert_eq!(listed.alarms().len(), 1);
 }
 
-/// Setting the first budgets takes two commands: one raises the format, the other sets them.
+/// Setting the first rate limits takes two commands: a format upgrade, then the change itself.
 ///
-/// Only one follower is stopped. The permission check needs a quorum, so without one the call would
-/// be cancelled before the change has begun. Raising the format waits for all members.
+/// Only one follower is paused. The permission check needs a quorum, so without one the call would
+/// be cancelled before the change starts. The format upgrade waits for all members.
 #[tokio::test]
 async fn a_cancelled_change_of_budgets_is_completed() {
     let cluster = Cluster::start(3).await;
@@ -95,13 +96,13 @@ async fn a_cancelled_change_of_budgets_is_completed() {
     let set =
         BudgetsSet { budgets: Some(serde_json::from_str(budgets).unwrap()), ..Default::default() };
     let end = Instant::now() + PATIENCE;
-    // On a busy machine the change may be refused, which a cancelled call does not learn.
+    // On a busy machine the change may be rejected, which a cancelled call cannot see, so retry.
     while Instant::now() < end {
         let leader = cluster.leader().await;
         let mut client = ThroughputClient::connect(cluster.endpoint(leader)).await.unwrap();
         let answer =
             call_while_paused(&cluster, &[(leader + 1) % 3], client.set(set.clone())).await;
-        assert!(!matches!(answer, Some(Ok(_))), "it did not wait");
+        assert!(!matches!(answer, Some(Ok(_))), "call did not block");
         for _ in 0..50 {
             sleep(Duration::from_millis(100)).await;
             let shown = client.show(ThroughputShowRequest {}).await.unwrap().into_inner();

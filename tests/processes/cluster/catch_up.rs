@@ -1,4 +1,4 @@
-//! A member that needs a snapshot, behind a slow link that keeps breaking, while writes go on.
+//! Snapshot catch-up over a slow link that keeps breaking, under write load.
 
 use std::{
     io,
@@ -17,10 +17,11 @@ use testkit::{members::Setup, port::Port};
 
 const STATE_MEBIBYTES: usize = 20;
 
-/// What a connection carries before it breaks: a transfer that begins anew never ends.
+/// Data forwarded before each connection breaks. A transfer that restarts from zero never
+/// completes.
 const CONNECTION_MEBIBYTES: usize = 6;
 
-/// After each mebibyte: the leader has several occasions to purge its log meanwhile.
+/// Pause after each MiB, which gives the leader several chances to purge its log.
 const LINK_PAUSE: Duration = Duration::from_millis(150);
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -28,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[tokio::test]
 async fn one_snapshot_is_enough_although_its_link_breaks_and_writes_go_on() {
     let mut setup = Setup::new(3);
-    // Another leader would begin another snapshot.
+    // Avoid elections: a new leader would start a new snapshot.
     let flags = ["--snapshot-count=5", "--snapshot-catchup-entries=2", "--election-timeout=5000"];
     setup.flags = flags.map(str::to_owned).into();
     let mut cluster = setup.start().await;
@@ -44,7 +45,7 @@ async fn one_snapshot_is_enough_although_its_link_breaks_and_writes_go_on() {
         client.put(key, "", None).await.unwrap();
         sleep(Duration::from_millis(20)).await;
     };
-    // The log is purged after each of these lines, so after the second it has been.
+    // The log is purged after each such line, so the second line proves one purge.
     let purges = || cluster.log(leader).matches("saved snapshot").count();
     let before = purges();
     while purges() < before + 2 {
@@ -66,7 +67,7 @@ async fn one_snapshot_is_enough_although_its_link_breaks_and_writes_go_on() {
         write("after it").await;
     }
     assert!(logged("going on with an interrupted snapshot") > 0);
-    assert_eq!(logged("applied snapshot"), 1, "the log that follows it was not kept");
+    assert_eq!(logged("applied snapshot"), 1, "entries after the snapshot were purged");
 }
 
 async fn relay(front: TcpListener, to: SocketAddr) {

@@ -1,4 +1,5 @@
-//! Whether a cluster still has what its clients were told, once the faults are over.
+//! Checks, after the faults have ended, that the cluster agrees with everything its clients
+//! observed.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,10 +12,10 @@ use tokio::{
 use crate::cluster::traffic::{Change, PREFIX, Record, watch_on};
 use testkit::members::Cluster;
 
-/// Reading back the whole history of one test takes far less.
+/// Generous timeout for reading back one test's history.
 const READ_BACK_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Each fault that shows, in words. All members must run.
+/// Returns a description of each violation. All members must be running.
 pub(crate) async fn faults(cluster: &Cluster, record: &Record) -> Vec<String> {
     let mut faults = record.faults.clone();
     let (_keep, last) = watch::channel(record.last_revision);
@@ -22,7 +23,7 @@ pub(crate) async fn faults(cluster: &Cluster, record: &Record) -> Vec<String> {
         let endpoint = cluster.endpoint(at);
         let reading = timeout(READ_BACK_DEADLINE, watch_on(vec![endpoint], last.clone())).await;
         let Ok(history) = reading else {
-            faults.push(format!("member {at} does not show its history up to the last write"));
+            faults.push(format!("member {at}: history does not reach the last write"));
             continue;
         };
         faults.extend(
@@ -35,41 +36,41 @@ pub(crate) async fn faults(cluster: &Cluster, record: &Record) -> Vec<String> {
     faults
 }
 
-/// Acknowledged writes that the history lacks.
+/// Reports acknowledged writes that are missing from the history.
 fn lost(history: &[Change], record: &Record) -> Vec<String> {
     let by_revision: HashMap<i64, &Change> =
         history.iter().map(|change| (change.revision, change)).collect();
     let missing = |told: &&Change| by_revision.get(&told.revision) != Some(told);
     let lost = record.acknowledged.iter().filter(missing);
-    lost.map(|told| format!("acknowledged and lost: {told:?}")).collect()
+    lost.map(|told| format!("acknowledged write lost: {told:?}")).collect()
 }
 
-/// Watchers that missed, repeated or invented an event, or got one out of order.
+/// Reports watchers that saw a missing, duplicate, spurious or reordered event.
 fn unlike(history: &[Change], watched: &[Vec<Change>]) -> Vec<String> {
     let watchers = watched.iter().enumerate().filter(|(_, seen)| *seen != history);
     let describe = |(watcher, seen): (usize, &Vec<Change>)| {
         let at = seen.iter().zip(history).position(|(seen, real)| seen != real);
         let at = at.unwrap_or(seen.len().min(history.len()));
         let (got, real) = (seen.get(at), history.get(at));
-        format!("watcher {watcher}: event {at} was {got:?} and is {real:?}")
+        format!("watcher {watcher}: event {at} was {got:?}, expected {real:?}")
     };
     watchers.map(describe).collect()
 }
 
-/// What a linearizable read finds must be what the history ends with.
+/// Checks that a linearizable read matches the final state of the history.
 async fn latest_differs(cluster: &Cluster, at: usize, history: &[Change]) -> Option<String> {
     let expected: BTreeMap<&str, &str> =
         history.iter().map(|change| (change.key.as_str(), change.value.as_str())).collect();
     let options = GetOptions::new().with_prefix();
     let reply = match cluster.client(at).await.get(PREFIX, Some(options)).await {
         Ok(reply) => reply,
-        Err(error) => return Some(format!("member {at} does not answer a read: {error}")),
+        Err(error) => return Some(format!("member {at}: read failed: {error}")),
     };
     let kvs = reply.kvs().iter();
     let found: BTreeMap<&str, &str> =
         kvs.map(|kv| (kv.key_str().unwrap(), kv.value_str().unwrap())).collect();
     (found != expected)
-        .then(|| format!("member {at}: reads do not show what its history ends with"))
+        .then(|| format!("member {at}: read differs from history"))
 }
 
 async fn hashes_differ(cluster: &Cluster, revision: i64) -> Option<String> {
@@ -77,18 +78,18 @@ async fn hashes_differ(cluster: &Cluster, revision: i64) -> Option<String> {
     for at in cluster.indices() {
         match cluster.client(at).await.hash_kv(revision).await {
             Ok(reply) => hashes.push((reply.hash(), reply.compact_version())),
-            Err(error) => return Some(format!("member {at} does not answer HashKV: {error}")),
+            Err(error) => return Some(format!("member {at}: HashKV failed: {error}")),
         }
     }
     let equal = hashes.windows(2).all(|pair| pair[0] == pair[1]);
     (!equal).then(|| format!("HashKV at {revision} differs between members: {hashes:?}"))
 }
 
-/// Panics with the first faults, if there are any.
+/// Panics with the first 20 violations, if there are any.
 #[track_caller]
 pub(crate) fn assert_none(faults: &[String]) {
     let shown = faults.iter().take(20).cloned().collect::<Vec<_>>().join("\n");
-    assert!(faults.is_empty(), "{} faults:\n{shown}", faults.len());
+    assert!(faults.is_empty(), "{} violations:\n{shown}", faults.len());
 }
 
 #[cfg(test)]

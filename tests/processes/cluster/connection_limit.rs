@@ -1,4 +1,4 @@
-//! More connections than a member may have open files.
+//! Tests a member with more client connections than its open-file limit.
 
 use tokio::net::TcpStream;
 
@@ -9,7 +9,7 @@ use testkit::{
 
 const OPEN_FILES: u32 = 400;
 
-/// More than a file of the log holds, and than the store keeps in memory: both need new files.
+/// Exceeds both a log segment and the memtable, so that both need new files.
 const WRITTEN_MEBIBYTES: usize = 80;
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! A member whose store was changed behind its back is found out.
+//! Tests that etcd's corruption checks detect a member whose store was modified offline.
 
 use std::{
     path::Path,
@@ -11,22 +11,23 @@ use tokio::time::sleep;
 
 use super::members::{Cluster, Setup};
 
-/// Longer than comparisons at each second take.
+/// Timeout for the alarm. The checks run every second.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A few looks at whether something is to be flushed.
+/// Covers a few flush check intervals.
 const FLUSHED_AFTER: Duration = Duration::from_secs(2);
 
-/// Three members with ten keys. `None` when the server under test has another store than ours.
+/// Starts 3 members with 10 keys. Returns `None` if the server under test may use another storage
+/// engine.
 async fn cluster(flags: &[&str]) -> Option<(Cluster, Vec<std::path::PathBuf>)> {
     if std::env::var_os("ORRERY_BIN").is_some() {
         return None;
     }
     let mut setup = Setup::new(3);
     setup.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    // What is applied is flushed at the next look.
+    // Flush applied entries at the next check.
     setup.flags.push("--snapshot-count=1".to_owned());
-    // These tests are about etcd's checks; the digests would end the member first.
+    // These tests cover etcd's checks. Orrery's digest check would stop the member first.
     setup.flags.push("--digest-interval=0s".to_owned());
     let data_dirs = setup.data_dirs.clone();
     let cluster = setup.start().await;
@@ -37,7 +38,7 @@ async fn cluster(flags: &[&str]) -> Option<(Cluster, Vec<std::path::PathBuf>)> {
     Some((cluster, data_dirs))
 }
 
-/// Flips one bit in the newest version of a key, in the store of a member that does not run.
+/// Flips one bit of the latest revision in a stopped member's store.
 fn corrupt(data_dir: &Path) {
     let storage = Storage::open(Place::Directory(&data_dir.join("state"))).unwrap();
     let snapshot = storage.snapshot();
@@ -48,14 +49,14 @@ fn corrupt(data_dir: &Path) {
         (key, value) = (row_key.to_vec(), row.to_vec());
         cursor.step().unwrap();
     }
-    *value.last_mut().expect("there is a row") ^= 1;
+    *value.last_mut().expect("table is not empty") ^= 1;
     let mut batch = snapshot.batch();
     batch.put(Table::Revisions, &key, value);
     batch.write().unwrap();
     storage.flush().unwrap();
 }
 
-/// The member whose store is corrupt afterwards; it does not lead and does not run.
+/// Stops a follower, corrupts its store and returns its index.
 async fn corrupt_a_follower(cluster: &mut Cluster, data_dirs: &[std::path::PathBuf]) -> usize {
     let victim = (cluster.leader().await + 1) % 3;
     sleep(FLUSHED_AFTER).await;
@@ -127,7 +128,7 @@ async fn members_that_hold_the_same_start_together_and_one_by_one() {
     assert!(cluster.log(follower).contains("initial corruption checking passed; no corruption"));
     cluster.kill(&[0, 1, 2]);
     cluster.restart(&[0, 1, 2]).await.unwrap();
-    // Nobody waits for an answer of one that waits for its own.
+    // Members that start together must not block on each other's hash requests.
     let waited = |line: &str| {
         line.contains("failed hash kv request")
             && (line.contains("no reply in time") || line.contains("timed out"))

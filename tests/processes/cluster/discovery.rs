@@ -1,4 +1,4 @@
-//! Members that meet in the registry of another cluster.
+//! Tests of bootstrap through etcd's discovery protocol, with another cluster as the registry.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ fn flags(registry: &str) -> Vec<String> {
     vec![
         format!("--discovery-endpoints={registry}"),
         format!("--discovery-token={TOKEN}"),
-        // Set by the harness, and in the way of discovery.
+        // Override the harness's value, which conflicts with discovery.
         "--initial-cluster=".to_owned(),
     ]
 }
@@ -42,7 +42,7 @@ async fn members_find_each_other_in_a_registry_and_the_last_to_come_is_turned_aw
     assert_eq!(names, ["m0", "m1", "m2"]);
     client.put("key", "value", None).await.unwrap();
 
-    // A member that has data does not ask again, even when nobody is there to be asked.
+    // Members with data skip discovery, so they restart without the registry.
     drop(registry);
     cluster.kill(&[0, 1, 2]);
     cluster.restart(&[0, 1, 2]).await.unwrap();
@@ -77,7 +77,7 @@ async fn a_registry_that_is_full_or_was_not_prepared_ends_the_start_in_etcds_wor
     refused("failed to join discovery cluster (discovery: cluster is full)").await;
 }
 
-/// The registry is looked for until it is there.
+/// A member does not serve until all expected peers have registered.
 #[tokio::test]
 async fn a_member_waits_for_the_others() {
     let _turn = machine::exclusive();

@@ -1,5 +1,5 @@
-//! Members whose data is not the cluster's history: reverted to an earlier copy of their disk, or
-//! restored from another snapshot than the others.
+//! Tests of members whose data has diverged from the cluster: reverted to an older disk image, or
+//! restored from a different snapshot.
 
 use std::{
     fs,
@@ -17,23 +17,23 @@ use testkit::{
     members::{Cluster, Setup, server_under_test},
 };
 
-/// How long a test waits for what must happen eventually.
+/// Timeout for conditions that must eventually hold.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(50);
 
 const NOT_THE_CLUSTERS: &str = "the data of this member is not the cluster's";
 
-/// Retries while a leader is being elected.
+/// Writes the key, retrying during elections.
 async fn put(cluster: &Cluster, through: usize, value: &str) {
     let begin = Instant::now();
     while let Err(error) = cluster.client(through).await.put("key", value, None).await {
-        assert!(begin.elapsed() < PATIENCE, "m{through} takes no write: {error}");
+        assert!(begin.elapsed() < PATIENCE, "m{through}: put failed: {error}");
         sleep(POLL).await;
     }
 }
 
-/// The value by a linearizable read, once the member answers one.
+/// Reads the key linearizably, retrying until the member responds.
 async fn get(cluster: &Cluster, through: usize) -> String {
     let begin = Instant::now();
     loop {
@@ -48,12 +48,12 @@ async fn get(cluster: &Cluster, through: usize) -> String {
 async fn until_logged(cluster: &Cluster, at: usize, words: &str) {
     let begin = Instant::now();
     while !cluster.log(at).contains(words) {
-        assert!(begin.elapsed() < PATIENCE, "m{at} does not log {words:?}:\n{}", cluster.log(at));
+        assert!(begin.elapsed() < PATIENCE, "m{at} did not log {words:?}:\n{}", cluster.log(at));
         sleep(POLL).await;
     }
 }
 
-/// Starts a member, which must fail and name its data as the reason.
+/// Starts a member and asserts that it exits because of divergence. Returns the new log output.
 async fn fails(cluster: &mut Cluster, at: usize) -> String {
     let before = cluster.log(at).len();
     cluster.spawn(at);
@@ -63,7 +63,7 @@ async fn fails(cluster: &mut Cluster, at: usize) -> String {
     log
 }
 
-/// A copy of a member's directory, made while it is stopped. The member runs again afterwards.
+/// Stops a member, copies its data directory and restarts it.
 async fn copy_at_rest(cluster: &mut Cluster, at: usize) -> TempDir {
     let earlier = TempDir::new().unwrap();
     cluster.stop(at).await;
@@ -78,7 +78,7 @@ fn revert(cluster: &mut Cluster, at: usize, earlier: &TempDir) {
     copy(earlier.path(), cluster.data_dir(at)).unwrap();
 }
 
-/// Three members with one key: the leader, and the two followers.
+/// Starts 3 members with one key. Returns their indices, leader first.
 async fn three(setup: Setup) -> (Cluster, [usize; 3]) {
     let cluster = setup.start().await;
     put(&cluster, 0, "early").await;
@@ -95,7 +95,7 @@ async fn a_reverted_follower_exits_and_does_not_start_again() {
     fails(&mut cluster, reverted).await;
     assert_eq!(get(&cluster, other).await, "late");
 
-    // No member with evidence is left, so only its own directory can tell.
+    // With the other members down, only the marker in its own data directory can stop it.
     cluster.kill(&[leader, other]);
     fails(&mut cluster, reverted).await;
     cluster.set_own_flags(reverted, &["--force-new-cluster"]);
@@ -103,7 +103,7 @@ async fn a_reverted_follower_exits_and_does_not_start_again() {
     put(&cluster, reverted, "alone").await;
 }
 
-/// As a virtual machine's snapshot is: the number of starts tells nothing.
+/// Like a VM snapshot: the start counter does not reveal the revert.
 #[tokio::test]
 async fn a_follower_reverted_to_a_copy_of_its_running_self_exits() {
     let (mut cluster, [_, reverted, other]) = three(Setup::new(3)).await;
@@ -122,7 +122,7 @@ async fn a_reverted_member_does_not_help_to_elect_a_leader() {
     let (mut cluster, [leader, reverted, other]) = three(Setup::new(3)).await;
     let earlier = copy_at_rest(&mut cluster, reverted).await;
     put(&cluster, reverted, "late").await;
-    // It has been connected to the process that ran after the copy.
+    // Wait until `other` has connected to the process started after the copy.
     let connections = |cluster: &Cluster| cluster.log(other).matches("established TCP").count();
     let begin = Instant::now();
     while connections(&cluster) < 3 && begin.elapsed() < PATIENCE / 6 {
@@ -136,13 +136,14 @@ async fn a_reverted_member_does_not_help_to_elect_a_leader() {
     assert_eq!(get(&cluster, other).await, "late");
 }
 
-/// The reverted member and one that missed the write have both restarted, so neither can know.
+/// The reverted member and the one that missed the write have both restarted, so neither can detect
+/// the loss.
 #[tokio::test]
 async fn a_member_with_a_committed_write_that_the_others_have_lost_exits() {
     let (mut cluster, [leader, reverted, other]) = three(Setup::new(3)).await;
     let earlier = copy_at_rest(&mut cluster, reverted).await;
     cluster.stop(other).await;
-    // The commit index reaches the disk with the next write.
+    // The commit index is persisted with the next write.
     for value in ["late", "later", "latest"] {
         put(&cluster, leader, value).await;
     }
@@ -187,7 +188,7 @@ async fn all_members_can_be_reverted_together() {
     }
 }
 
-/// One snapshot for each value of the key.
+/// Saves one snapshot file for each value of the key.
 async fn snapshots(values: &[&str], folder: &Path) -> Vec<PathBuf> {
     let source = Cluster::start(1).await;
     let mut files = Vec::new();
@@ -215,7 +216,7 @@ fn restore(cluster: &Cluster, at: usize, snapshot: &Path) {
 async fn a_member_restored_from_another_snapshot_than_the_majority_exits() {
     let folder = TempDir::new().unwrap();
     let files = snapshots(&["older", "newer"], folder.path()).await;
-    // Neither the age of the snapshot nor its digest may decide.
+    // The majority must win regardless of snapshot age or digest.
     for (odd, common, value) in [(0, 1, "newer"), (1, 0, "older")] {
         let mut cluster = Setup::new(3).prepare();
         for (at, file) in [odd, common, common].into_iter().enumerate() {
@@ -253,7 +254,7 @@ async fn empty_members_take_the_state_of_a_restored_one_that_runs() {
     let own = || Some(GetOptions::new().with_serializable());
     let begin = Instant::now();
     while cluster.client(0).await.get("key", own()).await.is_err() {
-        assert!(begin.elapsed() < PATIENCE, "the restored member does not start");
+        assert!(begin.elapsed() < PATIENCE, "restored member did not start");
         sleep(POLL).await;
     }
     cluster.restart(&[1, 2]).await.unwrap();

@@ -1,4 +1,4 @@
-//! The data of one member of three, made a cluster of its own.
+//! Tests `--force-new-cluster` on one member of a 3-member cluster.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use testkit::{
 
 const FORCE: &str = "--force-new-cluster";
 
-/// Cluster id, own id, ids of all members, and how many keys there are.
+/// Returns the cluster ID, the member's ID, all member IDs and the key count.
 async fn seen(endpoint: &str) -> (u64, u64, Vec<u64>, i64) {
     let mut client = client(endpoint).await;
     let list = client.member_list().await.unwrap();
@@ -38,7 +38,7 @@ async fn a_member_goes_on_alone_with_its_data_and_its_id_as_often_as_it_is_told_
     copy(&original, &aside).unwrap();
 
     let alone = |count| (cluster_id, member_id, vec![member_id], count);
-    // Started from a copy, started with the flag again, and without it: always the same cluster.
+    // The IDs must be stable when starting from a copy, again with the flag, and without it.
     fs::remove_dir_all(&original).unwrap();
     copy(&aside, &original).unwrap();
     for (flags, before) in [(vec![FORCE], 100), (vec![FORCE], 101), (vec![], 102)] {
@@ -47,7 +47,7 @@ async fn a_member_goes_on_alone_with_its_data_and_its_id_as_often_as_it_is_told_
         assert_eq!(seen(&cluster.endpoint(at)).await, alone(before));
         let mut client = cluster.client(at).await;
         client.put(format!("key{before}"), "value", None).await.unwrap();
-        // Neither how it ends is to matter.
+        // Alternate between SIGKILL and SIGTERM, which must make no difference.
         match before % 2 {
             0 => cluster.kill(&[at]),
             _ => cluster.stop(at).await,
@@ -55,14 +55,14 @@ async fn a_member_goes_on_alone_with_its_data_and_its_id_as_often_as_it_is_told_
     }
     assert!(cluster.log(at).contains("forcing restart member"));
 
-    // The others were removed, and end when they are told.
+    // The other members were removed, and exit when they learn of it.
     cluster.restart(&[at]).await.unwrap();
     let other = (at + 1) % 3;
     cluster.spawn(other);
     assert!(cluster.ended(other).await.success());
     let text = "the member has been permanently removed from the cluster";
     assert!(cluster.log(other).contains(text));
-    // And it grows again.
+    // The cluster can grow again.
     cluster.forget(other);
     cluster.forget((at + 2) % 3);
     let new = cluster.prepare_member();

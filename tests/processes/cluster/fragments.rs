@@ -1,5 +1,4 @@
-//! Watch responses that are larger than a message should be, to clients that take fragments and to
-//! those that do not.
+//! Tests of oversized watch responses, with and without fragmentation.
 
 use std::time::Duration;
 
@@ -17,15 +16,15 @@ use testkit::members::Setup;
 
 const MIB: usize = 1 << 20;
 
-/// Two values of 1 MiB in one transaction fit.
+/// Fits a transaction with two 1 MiB values.
 const REQUEST_BYTES_MAX: usize = 2 * MIB + MIB / 2;
 
-/// etcd adds so much for what is around a request; responses stay below.
+/// The request limit plus etcd's gRPC overhead allowance. Fragments must stay below it.
 const RESPONSE_BYTES_MAX: usize = REQUEST_BYTES_MAX + MIB / 2;
 
 const KEYS: usize = 6;
 
-/// Longer than 12 MiB take on a busy machine.
+/// Enough to transfer 12 MiB on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 async fn watch(channel: &Channel, create: WatchCreateRequest) -> Streaming<WatchResponse> {
@@ -38,23 +37,24 @@ async fn watch(channel: &Channel, create: WatchCreateRequest) -> Streaming<Watch
     );
     let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(requests).await.unwrap().into_inner();
-    assert!(responses.message().await.unwrap().expect("the stream goes on").created);
+    assert!(responses.message().await.unwrap().expect("stream closed").created);
     responses
 }
 
-/// A key, the revision of its event, and the bytes of the value before it.
+/// An event's key, revision and previous value size.
 type Told = (String, i64, Option<usize>);
 
-/// What was told up to a revision, each time with the number of responses that it came in.
+/// Receives events up to revision `last`. Returns each reassembled response with its fragment
+/// count.
 async fn told(stream: &mut Streaming<WatchResponse>, last: i64) -> Vec<(usize, Vec<Told>)> {
     let mut all = Vec::new();
     let (mut parts, mut events) = (0, Vec::new());
     loop {
-        let response = timeout(PATIENCE, stream.message()).await.expect("more is to come");
-        let response = response.unwrap().expect("the stream goes on");
+        let response = timeout(PATIENCE, stream.message()).await.expect("timed out");
+        let response = response.unwrap().expect("stream closed");
         let size = response.encoded_len();
         let is_part = parts > 0 || response.fragment;
-        assert!(!is_part || size < RESPONSE_BYTES_MAX, "a part of {size} bytes");
+        assert!(!is_part || size < RESPONSE_BYTES_MAX, "fragment of {size} bytes");
         assert!(!response.events.is_empty(), "an empty response");
         parts += 1;
         events.extend(response.events.iter().map(|event| {
@@ -78,7 +78,7 @@ fn put(key: usize) -> PutRequest {
     PutRequest { key: key.to_string().into(), value, ..PutRequest::default() }
 }
 
-/// Puts keys, two of them anew in one transaction, and deletes all in one revision.
+/// Puts all keys, overwrites two in one transaction, then deletes all in one revision.
 async fn write(channel: &Channel) -> i64 {
     let mut kv = KvClient::new(channel.clone());
     for key in 0..KEYS {
@@ -96,7 +96,7 @@ async fn write(channel: &Channel) -> i64 {
     deleted.header.unwrap().revision
 }
 
-/// Every event of [`write`], in order.
+/// Returns the events that [`write`] causes, in order.
 fn written() -> Vec<Told> {
     let revision = |at: usize| i64::try_from(at + 2).unwrap();
     let puts = (0..KEYS).map(|key| (key.to_string(), revision(key), None));
@@ -105,7 +105,7 @@ fn written() -> Vec<Told> {
     puts.chain(again).chain(deletes).collect()
 }
 
-/// Nothing is missing, and no revision is spread over what is not said to be fragments of one.
+/// Asserts that no event is missing, and that a revision is split only across fragments.
 #[track_caller]
 fn check(told: &[(usize, Vec<Told>)]) {
     let all: Vec<Told> = told.iter().flat_map(|(_, events)| events.clone()).collect();
@@ -139,16 +139,16 @@ async fn large_revisions_come_in_parts_below_the_limit_to_who_takes_fragments() 
     for told in [&fragmented, &whole, &late_fragmented, &late_whole] {
         check(told);
     }
-    // The transaction is 4 MiB with what was before it, and the deletion 6 MiB.
+    // With previous values, the transaction is 4 MiB and the delete 6 MiB.
     for told in [&fragmented, &late_fragmented] {
         assert!(
             told.last().unwrap().0 >= 3,
-            "the deletion comes in {} parts",
+            "delete has {} fragments",
             told.last().unwrap().0
         );
     }
-    assert!(fragmented[KEYS].0 >= 2, "the transaction comes in {} parts", fragmented[KEYS].0);
+    assert!(fragmented[KEYS].0 >= 2, "transaction has {} fragments", fragmented[KEYS].0);
     for told in [&whole, &late_whole] {
-        assert!(told.iter().all(|(parts, _)| *parts == 1), "nobody asked for fragments");
+        assert!(told.iter().all(|(parts, _)| *parts == 1), "unrequested fragments");
     }
 }

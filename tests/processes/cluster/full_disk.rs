@@ -1,5 +1,5 @@
-//! Members whose clients have filled their disks: deleting, compacting, defragmenting and disarming
-//! always make them take writes again.
+//! Recovery from a disk filled by client writes: delete, compact, defragment and disarm must always
+//! restore writes.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use testkit::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A cluster whose members each have a disk of their own.
+/// A cluster with a separate disk for each member.
 struct OnDisks {
     cluster: Cluster,
     disks: Vec<Disk>,
@@ -26,7 +26,7 @@ struct OnDisks {
 }
 
 impl OnDisks {
-    /// `None` if this machine can't mount disks.
+    /// Returns `None` if this host cannot mount disks.
     async fn start(size: usize, mebibytes: u32, flags: &[&str]) -> Option<OnDisks> {
         let (mut setup, mut disks) = (Setup::new(size), Vec::new());
         for (at, dir) in setup.data_dirs.iter_mut().enumerate() {
@@ -40,19 +40,19 @@ impl OnDisks {
         Some(OnDisks { cluster: setup.start().await, disks, random: StdRng::seed_from_u64(1) })
     }
 
-    /// A client without a timeout: compacting a full disk takes a while.
+    /// Returns a client without a timeout, because compacting a full disk is slow.
     async fn client(&self, at: usize) -> Client {
         Client::connect([self.cluster.endpoint(at)], None).await.unwrap()
     }
 
-    /// A value that does not compress.
+    /// Returns an incompressible value.
     fn value(&mut self, bytes: usize) -> Vec<u8> {
         let mut value = vec![0; bytes];
         self.random.fill(&mut value[..]);
         value
     }
 
-    /// Writes values of this size until they are refused. Returns the number of keys, which are
+    /// Writes values of this size until a write is rejected. Returns the number of keys, which are
     /// spread evenly over the prefixes `0/` to `3/`.
     async fn fill(&mut self, bytes: usize) -> usize {
         let (mut client, mut keys) = (self.client(0).await, 0);
@@ -68,7 +68,8 @@ impl OnDisks {
         }
     }
 
-    /// What an operator does after deleting and compacting. Returns once a write is taken.
+    /// Runs the operator's remaining steps after delete and compact, and checks that writes succeed
+    /// again.
     async fn defragment_and_disarm(&self) {
         for at in self.cluster.indices() {
             self.client(at).await.defragment().await.unwrap();
@@ -88,7 +89,7 @@ impl OnDisks {
 }
 
 impl Drop for OnDisks {
-    /// The disks are mounted in the cluster's directory.
+    /// Unmounts the disks first, because they are inside the cluster's directory.
     fn drop(&mut self) {
         self.cluster.kill(&self.cluster.indices());
         self.disks.clear();
@@ -97,8 +98,8 @@ impl Drop for OnDisks {
 
 /// Deletes a prefix and compacts. Returns the number of keys deleted.
 ///
-/// On a busy machine, deleting a hundred thousand keys can outlast the server's request timeout.
-/// The deletion is applied all the same, so its result is read from the store.
+/// On a busy machine, deleting 100,000 keys can exceed the server's request timeout. The delete is
+/// still applied, so its result is read from the store.
 async fn delete(client: &mut Client, prefix: &str) -> usize {
     let counted = Some(GetOptions::new().with_prefix().with_count_only());
     let before = client.get(prefix, counted.clone()).await.unwrap().count();
@@ -125,7 +126,8 @@ async fn count(client: &mut Client) -> usize {
     usize::try_from(client.get("0", Some(numbered)).await.unwrap().count()).unwrap()
 }
 
-/// Every file keeps three quarters of its rows, which together are far more than is free.
+/// Deletes a quarter of the keys. Every SST file keeps three quarters of its rows, in total far
+/// more than the free space.
 async fn a_quarter_is_deleted(size: usize, mebibytes: u32, value_bytes: usize) {
     let Some(mut full) = OnDisks::start(size, mebibytes, &["--quota-backend-bytes=-1"]).await
     else {
@@ -137,7 +139,7 @@ async fn a_quarter_is_deleted(size: usize, mebibytes: u32, value_bytes: usize) {
     full.cluster.restart(&all).await.unwrap();
     let mut deleted = delete(&mut full.client(0).await, "1/").await;
     for at in all {
-        // Returns once this member has compacted, too.
+        // Also waits for this member to compact.
         let mut client = full.client(at).await;
         deleted += delete(&mut client, &format!("0/{}", 40 * at + 40)).await;
         assert_eq!(count(&mut client).await, keys - deleted);
@@ -181,7 +183,7 @@ async fn an_alarm_disarms_itself_after_a_few_large_values_among_many_small_ones_
     }
 }
 
-/// Such a burst fits only if the log is purged while it lasts.
+/// The burst fits only if the Raft log is purged during it.
 #[tokio::test]
 async fn a_burst_that_takes_a_third_of_a_small_disk_raises_no_alarm() {
     let Some(mut small) = OnDisks::start(1, 128, &[]).await else { return };

@@ -1,4 +1,4 @@
-//! A connection that is closed for exceeding a limit of HTTP is logged with the limit's name.
+//! Tests that a connection closed for exceeding an HTTP limit is logged with the limit's name.
 
 use tokio::{
     io::AsyncWriteExt,
@@ -11,7 +11,7 @@ use testkit::members::Cluster;
 #[tokio::test]
 async fn the_limit_that_closed_a_connection_is_logged() {
     let cluster = Cluster::start(1).await;
-    // Empty settings, a `POST`, and a thousand empty DATA frames.
+    // Empty SETTINGS, a `POST`, and 1000 empty DATA frames.
     let http2 = [
         &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"[..],
         b"\0\0\x0c\x01\x04\0\0\0\x01\x83\x86\x04\x05/none\x01\x01x",
@@ -22,7 +22,7 @@ async fn the_limit_that_closed_a_connection_is_logged() {
         [(http2.concat(), "too_many_data_frames"), (http1.concat(), "header_too_large")]
     {
         let mut socket = TcpStream::connect(cluster.client_address(0)).await.unwrap();
-        // The member may close the connection before it has read all.
+        // The member may close the connection before reading everything.
         let _ = socket.write_all(&sent).await;
         let end = Instant::now() + Duration::from_secs(20);
         while !cluster.log(0).contains(&format!("\"limit\":\"{limit}\"")) {

@@ -1,4 +1,4 @@
-//! Requests and bytes that no good client sends: they get an error and harm nobody else.
+//! Tests that invalid requests and malformed bytes get an error and do not affect other clients.
 
 mod garbage;
 mod mutation;
@@ -19,13 +19,13 @@ use tonic::{Code, Status, transport::Channel};
 use self::raw_call::{KV_PUT, KV_RANGE, KV_TXN, UNARY_METHODS, call};
 use testkit::members::Cluster;
 
-/// No request may hang longer, whatever is in it.
+/// Every request must complete within this time, whatever it contains.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Mutated messages for each method.
 const MUTATIONS: u64 = 300;
 
-/// Deeper than any decoder follows.
+/// Exceeds any decoder's recursion limit.
 const NESTED_TXNS: usize = 2000;
 
 async fn connect(cluster: &Cluster, at: usize) -> Channel {
@@ -33,7 +33,7 @@ async fn connect(cluster: &Cluster, at: usize) -> Channel {
     Channel::from_shared(endpoint).unwrap().connect().await.unwrap()
 }
 
-/// A good request of another client, which must work whatever was asked before.
+/// Asserts that the member still serves valid requests from another client.
 async fn assert_serves(cluster: &Cluster, at: usize, after: &str) {
     let work = async {
         let mut client = cluster.client(at).await;
@@ -48,9 +48,9 @@ async fn assert_serves(cluster: &Cluster, at: usize, after: &str) {
     assert!(!cluster.log(at).contains("panicked"), "member {at} panicked after {after}");
 }
 
-/// What a call ended with: `Code::Ok`, or the error's.
+/// Returns the status code of a call, `Code::Ok` on success.
 async fn code_of<T>(call: impl Future<Output = Result<T, Status>>) -> Code {
-    let outcome = timeout(ANSWER_DEADLINE, call).await.expect("the call is answered");
+    let outcome = timeout(ANSWER_DEADLINE, call).await.expect("call timed out");
     outcome.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
@@ -97,7 +97,7 @@ async fn wrong_numbers_and_missing_keys_get_etcds_codes() {
         ("no key", range(b""), Code::InvalidArgument),
         ("future revision", RangeRequest { revision: 1 << 40, ..range(b"a") }, Code::OutOfRange),
         ("negative revision", RangeRequest { revision: -1, ..range(b"a") }, Code::Ok),
-        ("least revision", RangeRequest { revision: i64::MIN, ..range(b"a") }, Code::Ok),
+        ("minimum revision", RangeRequest { revision: i64::MIN, ..range(b"a") }, Code::Ok),
         ("unknown order", RangeRequest { sort_order: 9, ..range(b"a") }, Code::InvalidArgument),
         ("negative limit", RangeRequest { limit: -1, ..range(b"a") }, Code::Ok),
     ];
@@ -118,10 +118,10 @@ async fn wrong_leases_get_etcds_codes() {
     let mut leases = LeaseClient::new(connect(&cluster, 0).await);
     let grants = [
         ("too long", i64::MAX, 0, Code::OutOfRange),
-        ("negative, raised to the least", -1, 0, Code::Ok),
-        ("least number, raised to the least", i64::MIN, 0, Code::Ok),
+        ("negative TTL is raised to the minimum", -1, 0, Code::Ok),
+        ("i64::MIN is raised to the minimum", i64::MIN, 0, Code::Ok),
         ("new", 60, 5, Code::Ok),
-        ("taken id", 60, 5, Code::FailedPrecondition),
+        ("duplicate id", 60, 5, Code::FailedPrecondition),
         ("negative id", 60, -5, Code::Ok),
     ];
     for (what, ttl, id, expected) in grants {
@@ -156,7 +156,7 @@ async fn requests_that_are_too_large_are_refused() {
     assert_code("128 operations", just_enough, Code::Ok);
     let larger = PutRequest { value: Bytes::from(vec![1; 1_600_000]), ..put("large") };
     assert_code("1.6 MB", code_of(kv.put(larger)).await, Code::InvalidArgument);
-    // These two are past the limit of the transport, which may cut the stream while they are sent.
+    // These exceed the transport limit, so the stream may be reset mid-send.
     let million = code_of(kv.txn(puts(1_000_000))).await;
     assert_ne!(million, Code::Ok, "a million operations");
     let empty = TxnRequest { success: vec![RequestOp::default(); 1_000_000], ..txn([]) };
@@ -195,7 +195,7 @@ async fn a_watch_from_before_the_beginning_is_cancelled() {
     let mut responses = watches.watch(requests).await.unwrap().into_inner();
     let first = timeout(ANSWER_DEADLINE, responses.message()).await.unwrap().unwrap().unwrap();
     assert!(first.created && first.canceled, "{first:?}");
-    assert_serves(&cluster, 0, "a watch that was refused").await;
+    assert_serves(&cluster, 0, "a rejected watch").await;
 }
 
 #[tokio::test]
@@ -229,7 +229,7 @@ async fn messages_that_no_decoder_should_follow_are_refused() {
         ("a length past the end", KV_RANGE, endless.clone()),
         ("a length past the end", KV_PUT, endless),
         ("an unfinished varint", KV_RANGE, vec![0xff; 20]),
-        ("a group that nobody ends", KV_RANGE, vec![0x0b; 1000]),
+        ("an unterminated group", KV_RANGE, vec![0x0b; 1000]),
     ];
     for (what, method, message) in cases {
         assert_ne!(code_of(call(&channel, method, message.into())).await, Code::Ok, "{what}");
@@ -256,7 +256,7 @@ async fn garbage_on_client_and_peer_ports_harms_nobody() {
         }
         let _idle = garbage::connect_and_stay(address).await;
         for at in cluster.indices() {
-            assert_serves(&cluster, at, "connections that never say anything").await;
+            assert_serves(&cluster, at, "idle connections").await;
         }
     }
     for at in cluster.indices() {

@@ -1,4 +1,5 @@
-//! Members killed and stopped under traffic: nothing acknowledged is lost, nobody is misled.
+//! Kills and stops members under load, and checks for lost writes and inconsistent reads or
+//! watches.
 
 use crate::cluster::{
     check,
@@ -6,7 +7,7 @@ use crate::cluster::{
 };
 use testkit::{machine, members::Cluster};
 
-/// Writes between one event of a test and the next, so that each fault meets traffic.
+/// Writes between test steps, so that each fault hits live traffic.
 const SOME_WRITES: u64 = 100;
 
 #[derive(Clone, Copy, Debug)]
@@ -47,10 +48,10 @@ async fn survives_kills(victims: Victims) {
     report(&format!("kill -9 of {victims:?}"), &record);
 }
 
-#[expect(clippy::print_stdout, reason = "how much was tested")]
+#[expect(clippy::print_stdout, reason = "test summary")]
 fn report(what: &str, record: &Record) {
     println!(
-        "{what}, {} rounds: {} writes acknowledged and found, {} of unknown outcome, revision {}",
+        "{what}, {} rounds: {} acknowledged writes verified, {} of unknown outcome, revision {}",
         machine::fault_rounds(),
         record.acknowledged.len(),
         record.unknown,

@@ -1,4 +1,4 @@
-//! Leases that a client grants and asks about at different members.
+//! Tests of lease visibility across members, and of mass expiry.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use testkit::{
     members::{Cluster, Setup},
 };
 
-/// A follower may have applied a grant before the leader has, whose clock answers.
+/// A follower may apply a grant before the leader, which serves TTL requests.
 #[tokio::test]
 async fn a_lease_that_was_granted_is_known_at_every_member() {
     grants_are_known(150).await;
@@ -33,14 +33,14 @@ async fn grants_are_known(rounds: usize) {
         cluster.client(grants).await.lease_grant(600, Some(options)).await.unwrap();
         let mut client = cluster.client(asks).await;
         let left = client.lease_time_to_live(id, None).await.unwrap();
-        assert!(left.ttl() > 500, "{} s of lease {id}, asked at member {asks}", left.ttl());
+        assert!(left.ttl() > 500, "TTL {} s for lease {id} on member {asks}", left.ttl());
         let listed = client.leases().await.unwrap();
         assert!(listed.leases().iter().any(|lease| lease.id() == id), "lease {id} is not listed");
     }
     writers.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// Gives members much to apply, so that some are slower with it than others.
+/// Generates write load, so that members apply at different speeds.
 async fn write(endpoint: String) {
     let mut client = testkit::members::client(&endpoint).await;
     let value = vec![0; 20_000];
@@ -51,7 +51,7 @@ async fn write(endpoint: String) {
 
 const GRANTERS: i64 = 64;
 
-/// Leases that are granted at once may all run out at once.
+/// Leases granted together may all expire together.
 #[tokio::test]
 async fn leases_that_run_out_in_one_second_stop_nobody() {
     run_out_at_once(2_000, 10).await;
@@ -63,10 +63,10 @@ async fn twenty_thousand_leases_that_run_out_in_one_second_stop_nobody() {
     run_out_at_once(20_000, 30).await;
 }
 
-/// At most `most` leases with a key each, which all run out in the given second from the beginning.
+/// Grants up to `max` leases with one key each, all expiring `last_second` seconds after the start.
 async fn run_out_at_once(most: i64, last_second: u64) {
     let mut setup = Setup::new(3);
-    // Who grants does not try again when the leader changes.
+    // The granters do not retry, so avoid leader changes.
     setup.flags.push("--election-timeout=5000".to_owned());
     let cluster = setup.start().await;
     let begin = Instant::now();
@@ -78,7 +78,7 @@ async fn run_out_at_once(most: i64, last_second: u64) {
     let keys = GetOptions::new().with_prefix().with_count_only();
     assert_eq!(client.get("leased/", Some(keys.clone())).await.unwrap().count(), leases);
 
-    // Others write meanwhile.
+    // Writes must continue during the expiry.
     let (mut writes, mut slowest) = (0, Duration::ZERO);
     let end = loop {
         let asked = Instant::now();
@@ -93,14 +93,14 @@ async fn run_out_at_once(most: i64, last_second: u64) {
     };
     assert!(client.leases().await.unwrap().leases().is_empty());
     announce(&format!(
-        "{leases} leases granted in {granted:.1?} and gone {:.1?} after the start; {writes} writes \
-         meanwhile, the slowest in {slowest:.1?}",
+        "{leases} leases granted in {granted:.1?}, all expired after {:.1?}; {writes} concurrent \
+         writes, slowest {slowest:.1?}",
         end
     ));
 }
 
-/// Grants a part of the leases, early enough that all are there when they are counted: a busy
-/// machine grants fewer. Returns how many it has granted.
+/// Grants one granter's share of the leases, and returns the count. Stops early on a busy machine,
+/// so that none expires before they are counted.
 async fn grant(
     cluster: &Cluster,
     granter: i64,

@@ -1,4 +1,4 @@
-//! `--max-request-bytes` and `--max-txn-ops`: what is refused beyond them, and in which words.
+//! Tests of `--max-request-bytes` and `--max-txn-ops`: the exact limits and error messages.
 
 use base::proto::{
     etcdserverpb::{
@@ -17,12 +17,12 @@ use testkit::members::{Cluster, Setup};
 
 const REQUEST_BYTES_MAX: usize = 100_000;
 
-/// etcd reads messages that have so much more.
+/// etcd's gRPC receive limit: the request limit plus overhead.
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + (512 << 10);
 
 const TXN_OPERATIONS_MAX: usize = 3;
 
-/// Code and text, as clients compare them.
+/// A gRPC code and message, both of which clients match on.
 type Answer = (Code, String);
 
 async fn start() -> (Cluster, Channel) {
@@ -89,15 +89,14 @@ async fn what_would_enter_the_log_and_is_larger_than_a_request_may_be_is_refused
     let (_cluster, channel) = start().await;
     let mut kv = KvClient::new(channel.clone());
     let (invalid, too_large) = (Code::InvalidArgument, "etcdserver: request is too large");
-    // etcd measures the log entry, which has the request in a field of its own (1 byte for its
-    // tag, 3 for its length) and a header: tag and length (3), the tag of an id (1) and the id (9
-    // or 10).
+    // etcd limits the size of the log entry. The entry wraps the request in a field (1 byte tag, 3
+    // bytes length) and adds a header: tag and length (3), the ID's tag (1) and the ID (9 or 10).
     let entry = |value: usize, id: usize| put(large(value)).encoded_len() + 1 + 3 + 3 + 1 + id;
     let largest = REQUEST_BYTES_MAX - (entry(99_000, 10) - 99_000);
     assert_eq!(entry(largest, 10), REQUEST_BYTES_MAX);
     check("the largest put", answer(kv.put(put(large(largest))).await), Code::Ok, "");
     let larger = put(large(largest + 2));
-    check("a put that is larger", answer(kv.put(larger).await), invalid, too_large);
+    check("a put just over the limit", answer(kv.put(larger).await), invalid, too_large);
     check("a put", answer(kv.put(put(large(200_000))).await), invalid, too_large);
     let delete = |key| DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
     let deleted = kv.delete_range(delete(large(200_000))).await;
@@ -108,9 +107,9 @@ async fn what_would_enter_the_log_and_is_larger_than_a_request_may_be_is_refused
     let compare = vec![value_is(large(200_000))];
     let success = vec![operation(Request::RequestDeleteRange(delete("a".into())))];
     let txn = TxnRequest { compare, success, ..TxnRequest::default() };
-    check("a txn that compares much", answer(kv.txn(txn).await), invalid, too_large);
+    check("a txn with a large compare", answer(kv.txn(txn).await), invalid, too_large);
 
-    // Errors within locks and elections have lost their codes.
+    // The lock and election services do not preserve error codes.
     let mut lock = LockClient::new(channel.clone());
     let locked = lock.lock(LockRequest { name: large(200_000), lease: 0 }).await;
     check("a lock", answer(locked), Code::Unknown, too_large);
@@ -143,7 +142,7 @@ async fn a_message_that_is_larger_than_any_may_be_is_refused_as_grpc_go_does() {
     let just = put(large(MESSAGE_BYTES_MAX - overhead));
     assert_eq!(just.encoded_len(), MESSAGE_BYTES_MAX);
     let too_large = "etcdserver: request is too large";
-    check("just a message", answer(kv.put(just).await), Code::InvalidArgument, too_large);
+    check("the largest message", answer(kv.put(just).await), Code::InvalidArgument, too_large);
 
     let refused = |size: usize| {
         format!("grpc: received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})")
@@ -189,7 +188,7 @@ async fn a_transaction_may_have_as_many_operations_as_the_flag_says() {
         (txn(4, 0, 0), false),
         (txn(0, 4, 0), false),
         (txn(0, 0, 4), false),
-        // A nested one has what its parent's longest list leaves.
+        // A nested transaction gets the limit minus its parent's longest list.
         (nest(txn(0, 0, 0), txn(2, 2, 2)), true),
         (nest(txn(0, 0, 0), txn(0, 3, 0)), false),
         (nest(txn(2, 0, 0), txn(0, 1, 1)), true),

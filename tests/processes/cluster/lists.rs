@@ -1,4 +1,4 @@
-//! Many clients that list a large store at once, as API servers do that start together.
+//! Memory usage of many concurrent large ranges, as when API servers start together.
 
 use std::time::{Duration, Instant};
 
@@ -18,18 +18,18 @@ use testkit::{
     members::Cluster,
 };
 
-/// Bytes of values that are written with one request.
+/// Value bytes written per transaction.
 const TXN_BYTES: usize = 1 << 20;
 
 const METHODS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"];
 
-/// What each client has of its list before anybody reads on: more than buffers on the way hold.
+/// Bytes that every client reads before any continues. Exceeds all transport buffers.
 const BEGINNING_BYTES: usize = 16 << 20;
 
-/// The allocator returns free memory within some ten seconds.
+/// The allocator releases free memory within about 10 s.
 const RETURNED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Lists of one store, all at once.
+/// Parameters of a concurrent list workload.
 #[derive(Clone, Copy, Debug)]
 struct Load {
     lists: usize,
@@ -54,7 +54,7 @@ async fn lists_of_large_values_take_little_memory_and_give_it_back() {
 async fn check(load: Load, mebibytes_max: u64) {
     let mut cluster = Cluster::start(1).await;
     fill(&cluster, load).await;
-    // The memory that this took is no part of what lists take.
+    // Restart, so that loading does not count towards peak memory.
     cluster.stop(0).await;
     cluster.restart(&[0]).await.unwrap();
     assert_eq!(cluster.client(0).await.get(key(0), None).await.unwrap().count(), 1);
@@ -70,17 +70,17 @@ async fn check(load: Load, mebibytes_max: u64) {
         assert!(list.bytes > load.store_bytes, "a list ended after {} bytes", list.bytes);
     }
     let grown = peak_resident_bytes(pid).saturating_sub(before) >> 20;
-    announce(&format!("{load:?} took {grown} MiB more"));
-    assert!(grown < mebibytes_max, "{grown} MiB more");
+    announce(&format!("{load:?}: RSS grew by {grown} MiB"));
+    assert!(grown < mebibytes_max, "RSS grew by {grown} MiB");
 
     let ended = Instant::now();
     while resident_bytes(pid).saturating_sub(before) >> 20 > grown / 2 {
-        assert!(ended.elapsed() < RETURNED_WITHIN, "most of {grown} MiB is kept");
+        assert!(ended.elapsed() < RETURNED_WITHIN, "most of {grown} MiB was not released");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Random values, so that the store is as large as what is listed.
+/// Loads random values, so that the store is as large as the response.
 async fn fill(cluster: &Cluster, Load { store_bytes, value_bytes, .. }: Load) {
     let mut client = cluster.client(0).await;
     let mut values = vec![0; TXN_BYTES];
@@ -97,14 +97,14 @@ fn key(number: usize) -> String {
     format!("listed/{number:08}")
 }
 
-/// An answer that is counted and not kept: a hundred of them would not fit into memory.
+/// A response that is counted and discarded, because 100 of them would not fit in memory.
 struct List {
     answer: BodyDataStream,
     bytes: usize,
 }
 
 impl List {
-    /// Asks on a connection of its own, and reads the beginning.
+    /// Sends the request on a new connection and reads the first `HEAD_BYTES`.
     async fn begin(endpoint: &str, method: &str) -> List {
         let channel = Channel::from_shared(endpoint.to_owned()).unwrap().connect().await.unwrap();
         let range = RangeRequest {
@@ -124,7 +124,7 @@ impl List {
         list
     }
 
-    /// Reads until there are so many bytes, or to the end.
+    /// Reads until `bytes` have been received in total, or to the end.
     async fn read(&mut self, bytes: usize) {
         while self.bytes < bytes
             && let Some(part) = self.answer.next().await
@@ -134,7 +134,7 @@ impl List {
     }
 }
 
-/// A message as gRPC sends it: not compressed, and with its length.
+/// Encodes an uncompressed, length-prefixed gRPC message.
 fn framed(message: &impl Message) -> Bytes {
     let mut framed = BytesMut::new();
     framed.put_u8(0);

@@ -1,5 +1,4 @@
-//! Members added, promoted, updated and removed while clients write; members without their data;
-//! and leadership handed from one to another.
+//! Tests of membership changes under load, members that lost their data, and leadership transfer.
 
 use std::{
     future::Future,
@@ -16,16 +15,16 @@ use testkit::{
     members::{Cluster, Setup, client},
 };
 
-/// Writes between one event of a test and the next.
+/// Writes between test steps.
 const SOME_WRITES: u64 = 100;
 
-/// Far more than the log keeps with the flags below.
+/// Far more entries than the log retains with `SHORT_LOG`.
 const MANY_WRITES: u64 = 2000;
 
-/// Settings with which a member that was away for a moment needs a snapshot.
+/// Flags that make a briefly stopped member need a snapshot.
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=200", "--snapshot-catchup-entries=50"];
 
-/// What must come true in the end has so long. A cluster counts as healthy only after 5 s.
+/// Timeout for conditions that must eventually hold. A cluster counts as healthy only after 5 s.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const PAUSE: Duration = Duration::from_millis(50);
@@ -34,7 +33,7 @@ const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 const NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
-/// Asks again while the answer is the error that says "not yet".
+/// Retries `call` while it fails with the `transient` error.
 async fn until_not<T, F: Future<Output = Result<T, Error>>>(
     not_yet: &str,
     mut ask: impl FnMut() -> F,
@@ -50,13 +49,13 @@ async fn until_not<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
-/// The new member's id.
+/// Adds a member and returns its ID.
 async fn add(through: &str, peer_url: &str, learner: bool) -> Result<u64, Error> {
     let added = until_not(UNHEALTHY, || async {
         let options = learner.then(|| MemberAddOptions::new().with_is_learner());
         client(through).await.member_add([peer_url.to_owned()], options).await
     });
-    Ok(added.await?.member().expect("the answer names the member").id())
+    Ok(added.await?.member().expect("response has a member").id())
 }
 
 async fn list(through: &str) -> Vec<Member> {
@@ -65,7 +64,7 @@ async fn list(through: &str) -> Vec<Member> {
 
 async fn id(through: &str, name: &str) -> u64 {
     let members = list(through).await;
-    members.iter().find(|member| member.name() == name).expect("it is listed").id()
+    members.iter().find(|member| member.name() == name).expect("member is listed").id()
 }
 
 #[track_caller]
@@ -74,7 +73,7 @@ fn refused<T: std::fmt::Debug>(answer: Result<T, Error>, text: &str) {
     assert!(error.contains(text), "{error}");
 }
 
-/// Starts a member that the cluster has not known, and waits until it serves.
+/// Adds and starts a new member, and waits until it is ready.
 async fn grow(cluster: &mut Cluster, through: usize) -> usize {
     let at = cluster.prepare_member();
     let through = cluster.endpoint(through);
@@ -83,7 +82,7 @@ async fn grow(cluster: &mut Cluster, through: usize) -> usize {
     at
 }
 
-/// Removes a member and waits until its process has ended by itself.
+/// Removes a member and waits for its process to exit.
 async fn remove(cluster: &mut Cluster, at: usize, through: usize) -> ExitStatus {
     let through = cluster.endpoint(through);
     let id = id(&through, &format!("m{at}")).await;
@@ -94,7 +93,7 @@ async fn remove(cluster: &mut Cluster, at: usize, through: usize) -> ExitStatus 
     cluster.ended(at).await
 }
 
-/// Waits for [`MANY_WRITES`], some at a time: writes must go on, at whatever pace the machine has.
+/// Waits for [`MANY_WRITES`] in batches, so that the timeout bounds stalls rather than throughput.
 async fn outgrow_the_log(traffic: &Traffic) {
     for _ in 0..MANY_WRITES / SOME_WRITES {
         traffic.flows(SOME_WRITES).await.unwrap();
@@ -111,7 +110,7 @@ async fn the_list_is_changed_as_etcd_changes_it() {
     let learner = add(&through, elsewhere, true).await.unwrap();
     let too_many = add(&through, "http://127.0.0.1:2", true).await;
     refused(too_many, "etcdserver: too many learner members in cluster");
-    // Ids are made of the URLs and the second, so within it the id would be what exists.
+    // Member IDs derive from the URLs and the current second. Wait, or the ID would conflict first.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     let again = add(&through, elsewhere, false).await;
     refused(again, "etcdserver: Peer URLs already exists");
@@ -137,7 +136,7 @@ async fn the_list_is_changed_as_etcd_changes_it() {
     promoted.await.unwrap();
     let begin = Instant::now();
     while cluster.client(at).await.status().await.unwrap().is_learner() {
-        assert!(begin.elapsed() < PATIENCE, "member {at} does not learn that it was promoted");
+        assert!(begin.elapsed() < PATIENCE, "member {at} is still a learner");
         sleep(PAUSE).await;
     }
     cluster.client(at).await.put("key", "value", None).await.unwrap();
@@ -186,7 +185,7 @@ async fn growing_to_five_and_back_to_three_fails_no_request_and_loses_nothing() 
     assert_eq!(list(&cluster.endpoint(cluster.indices()[0])).await.len(), 3);
 }
 
-/// Removing one of two needs the acknowledgement of both.
+/// Removing one of two members needs both to acknowledge.
 async fn two_become_one(remove_leader: bool) {
     let mut cluster = Cluster::start(2).await;
     let leader = cluster.leader().await;
@@ -213,7 +212,7 @@ async fn two_members_become_one_without_the_leader() {
     Box::pin(two_become_one(true)).await;
 }
 
-/// As Talos and k0s do it: a machine leaves by asking its own member.
+/// Talos and k0s remove a machine through its own member.
 #[tokio::test]
 async fn a_member_that_removes_itself_is_told_that_it_was_removed() {
     let mut setup = Setup::new(4);
@@ -231,7 +230,7 @@ async fn a_member_that_removes_itself_is_told_that_it_was_removed() {
     }
 }
 
-/// Bitnami's start script waits for the first line, and monitoring alerts on the second.
+/// Bitnami's start script waits for the connection message, and monitoring alerts on errors.
 #[tokio::test]
 async fn members_log_connections_in_etcds_words_and_no_error_at_a_clean_stop() {
     let mut cluster = Cluster::start(3).await;
@@ -277,7 +276,7 @@ async fn a_member_without_its_data_is_refused_and_comes_back_under_another_id() 
     check::assert_none(&check::faults(&cluster, &record).await);
 }
 
-/// Nobody answers while it starts, so only the others can tell, later.
+/// No peer is up when the member starts, so the data loss is detected only later.
 #[tokio::test]
 async fn a_member_without_its_data_ends_when_the_others_come_back() {
     let mut cluster = Cluster::start(3).await;
@@ -340,7 +339,7 @@ async fn leadership_moves_where_it_is_told() {
     at_leader.put("key", "value", None).await.unwrap();
 }
 
-/// Writes one after the other at a follower; the longest time without an acknowledgement.
+/// Measures the longest gap between sequential writes through a follower.
 #[tokio::test]
 async fn a_leader_that_is_stopped_hands_over_without_an_election_timeout() {
     let _turn = machine::exclusive();
@@ -363,7 +362,7 @@ async fn a_leader_that_is_stopped_hands_over_without_an_election_timeout() {
         sleep(Duration::from_secs(1)).await;
         if cluster.leader().await != leader {
             writing.abort();
-            continue; // it was too busy to lead on, and has nothing to hand over
+            continue; // leadership already moved under load
         }
         cluster.stop(leader).await;
         gaps.push(writing.await.unwrap());
@@ -372,7 +371,7 @@ async fn a_leader_that_is_stopped_hands_over_without_an_election_timeout() {
         assert_eq!(told, handed_over[leader]);
         cluster.restart(&[leader]).await.unwrap();
     }
-    assert!(!gaps.is_empty(), "no leader stays for a second");
+    assert!(!gaps.is_empty(), "leadership was never stable for 1 s");
     gaps.sort_unstable();
     machine::announce(&format!("longest gaps in writes when the leader is stopped: {gaps:?}"));
 }

@@ -1,4 +1,4 @@
-//! Clients that ask for a leader (`hasleader: true`), at a member that has lost it.
+//! Tests of require-leader requests (`hasleader: true`) on a member that has no leader.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ use testkit::members::Cluster;
 /// The default of `--election-timeout`.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member takes up to two election timeouts to notice, and three to give up; the rest is for a
-/// busy machine.
+/// A member takes up to 2 election timeouts to detect the loss, and 3 to close streams. The rest is
+/// slack for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn asking<T>(message: T) -> Request<T> {
@@ -38,19 +38,19 @@ async fn watch(channel: &Channel, asks: bool) -> Result<Streaming<WatchResponse>
     );
     let request = if asks { asking(requests) } else { Request::new(requests) };
     let mut responses = WatchClient::new(channel.clone()).watch(request).await?.into_inner();
-    let created = responses.message().await?.expect("the stream goes on");
+    let created = responses.message().await?.expect("stream closed");
     assert!(created.created, "{created:?}");
     Ok(responses)
 }
 
 #[track_caller]
 fn assert_no_leader<T>(what: &str, outcome: Result<T, Status>) {
-    let status = outcome.err().unwrap_or_else(|| panic!("{what} is served"));
+    let status = outcome.err().unwrap_or_else(|| panic!("{what} succeeded"));
     let answer = (status.code(), status.message());
     assert_eq!(answer, (Code::Unavailable, "etcdserver: no leader"), "{what}");
 }
 
-/// What goes on between the loss of the leader and its return, at the member that is left.
+/// Checks the surviving member's behaviour from quorum loss until recovery.
 async fn asks_for_a_leader_that_is_gone(leader_is_left: bool) {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -64,10 +64,10 @@ async fn asks_for_a_leader_that_is_gone(leader_is_left: bool) {
 
     cluster.kill(&others);
     let begin = Instant::now();
-    // The member notices first, and then is patient with streams.
+    // The member detects the loss first, and closes open streams only later.
     let mut maintenance = MaintenanceClient::new(channel.clone());
     while maintenance.status(StatusRequest {}).await.unwrap().into_inner().leader != 0 {
-        assert!(begin.elapsed() < PATIENCE, "the leader is not missed");
+        assert!(begin.elapsed() < PATIENCE, "leader loss not detected");
         sleep(Duration::from_millis(20)).await;
     }
     let asked = Instant::now();
@@ -80,17 +80,17 @@ async fn asks_for_a_leader_that_is_gone(leader_is_left: bool) {
         Err(status) => Err(status),
     };
     assert_no_leader("a keep-alive", kept);
-    // A stream that was let in would be ended only after three election timeouts.
+    // An admitted stream would be closed only after 3 election timeouts.
     let limit = ELECTION_TIMEOUT * 5 / 2;
-    assert!(asked.elapsed() < limit, "refused only after {:?}", asked.elapsed());
+    assert!(asked.elapsed() < limit, "rejected only after {:?}", asked.elapsed());
 
-    let ended = timeout(PATIENCE, asking_watch.message()).await.expect("the watch is ended");
+    let ended = timeout(PATIENCE, asking_watch.message()).await.expect("watch not closed");
     assert_no_leader("the watch", ended);
-    // Noticing alone takes up to two.
+    // Detection alone takes at most 2 election timeouts.
     let patience = begin.elapsed();
-    assert!(patience > ELECTION_TIMEOUT * 5 / 2, "the watch is ended after {patience:?}");
+    assert!(patience > ELECTION_TIMEOUT * 5 / 2, "watch closed early, after {patience:?}");
 
-    // Who does not ask waits for a leader, as long as for any answer.
+    // Without `hasleader`, requests wait for a leader until the request timeout.
     let put = PutRequest { key: "a".into(), ..PutRequest::default() };
     let linearizable = RangeRequest { serializable: false, ..range() };
     let mut other = kv.clone();
@@ -99,18 +99,18 @@ async fn asks_for_a_leader_that_is_gone(leader_is_left: bool) {
         let status = answer.expect_err("there is no quorum");
         (status.code(), status.message().to_owned())
     });
-    // etcd's proposal is not even taken, and its own deadline ends that; a read has its own words.
+    // etcd never accepts the proposal, so its deadline expires. Reads have a different error.
     let not_proposed = (Code::DeadlineExceeded, "context deadline exceeded".to_owned());
     let not_read = (Code::Unavailable, "etcdserver: request timed out".to_owned());
     assert_eq!(answers, [not_proposed, not_read]);
 
-    // Who does not ask is served what the member has, and hears on when there is a leader again.
-    kv.range(Request::new(range())).await.expect("the member has its store");
+    // Without `hasleader`, local reads work and watches resume once there is a leader.
+    kv.range(Request::new(range())).await.expect("local reads need no leader");
     watch(&channel, false).await.expect("a watch needs no leader");
     cluster.restart(&others).await.unwrap();
     cluster.client(left).await.put("a", "1", None).await.unwrap();
-    let heard = timeout(PATIENCE, other_watch.message()).await.expect("it hears on");
-    assert_eq!(heard.unwrap().expect("the stream goes on").events.len(), 1);
+    let heard = timeout(PATIENCE, other_watch.message()).await.expect("watch did not resume");
+    assert_eq!(heard.unwrap().expect("stream closed").events.len(), 1);
     watch(&channel, true).await.expect("there is a leader");
 }
 

@@ -1,4 +1,4 @@
-//! With the CAs of `orrery certs`, a client's certificate does not open the peer port.
+//! Tests that with the CAs from `orrery certs`, the peer port rejects client certificates.
 
 use std::{path::Path, process::Command};
 
@@ -6,7 +6,7 @@ use testkit::members::Setup;
 
 const WARNING: &str = "one CA is trusted for peers and clients";
 
-/// Whether a TLS connection with this certificate gets an answer at a peer URL.
+/// Returns true if the peer URL accepts a TLS connection with this certificate.
 fn is_admitted(url: &str, certificates: &Path, name: &str) -> bool {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--max-time", "20", "--cacert", "ca.crt", &format!("{url}/version")]);

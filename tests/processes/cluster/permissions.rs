@@ -1,4 +1,4 @@
-//! Other users of the machine can read nothing that holds keys or values.
+//! Tests that other OS users cannot read files that contain keys or values.
 
 use std::{
     fs::{self, Permissions},
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use testkit::members::Setup;
 
-/// Everything below a directory. Links are followed, and a file that vanishes is left out.
+/// Lists a directory recursively. Follows symlinks and skips files that disappear.
 fn tree(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.flat_map(|entry| [vec![entry.path()], tree(&entry.path())].concat()).collect()
@@ -31,7 +31,7 @@ fn assert_private(dir: &Path) {
 
 #[tokio::test]
 async fn data_is_private_in_an_open_directory_and_after_an_earlier_release() {
-    // The members inherit it. No other test needs another umask.
+    // Inherited by the members. No other test needs a different umask.
     umask(Mode::from_bits_truncate(0o022));
     let home = TempDir::new().unwrap();
     let at = |name: &str| home.path().join(name);
@@ -49,7 +49,7 @@ async fn data_is_private_in_an_open_directory_and_after_an_earlier_release() {
     client.put("secret", "value", None).await.unwrap();
     client.defragment().await.unwrap();
     assert_private(&data_dir);
-    // These hold no values, and other programs need them.
+    // These contain no values, and other processes need access to them.
     let modes = [&data_dir, &at("member.log"), &at("metrics.sock")].map(|path| mode(path));
     assert_eq!(modes, [0o755, 0o644, 0o755].map(Some));
 

@@ -1,4 +1,4 @@
-//! All members lose power at once: what was acknowledged is on their disks.
+//! Tests that acknowledged writes survive a simultaneous power loss of all members.
 
 use std::{
     path::Path,
@@ -15,25 +15,25 @@ use testkit::{
     members::{Cluster, Setup, server_under_test},
 };
 
-/// Writes before each loss of power, enough that some are in flight.
+/// Writes before each power loss, enough that some are in flight.
 const SOME_WRITES: u64 = 100;
 
 const MEMBERS: usize = 3;
 
-/// Makes every sync of a program return at once without doing anything.
+/// Preload library that turns every sync into a no-op.
 const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
-/// A cluster that lost its data may start anew, refuse to start, or never agree again.
+/// A cluster that lost data may bootstrap again, fail to start, or never become ready.
 const CONTROL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// The disks outlive the processes on them, hence their order in tests.
+/// The members' disks. Declare before the cluster, so that they outlive its processes.
 struct Disks {
     disks: Vec<Disk>,
     home: tempfile::TempDir,
 }
 
 impl Disks {
-    /// `None`, said loudly, where this machine cannot do it.
+    /// Prints a notice and returns `None` if this host cannot mount disks.
     fn make(skipped: &str) -> Option<Disks> {
         let home = tempfile::Builder::new().prefix("orrery-disks-").tempdir().unwrap();
         let made: anyhow::Result<Vec<Disk>> =
@@ -54,7 +54,7 @@ impl Disks {
         setup
     }
 
-    /// The processes are frozen first, so that none can see its disk die and say so.
+    /// Pauses the processes first, so that none can observe and report the disk failure.
     fn lose_power(&self, cluster: &mut Cluster) {
         let all = cluster.indices();
         cluster.pause(&all);
@@ -85,7 +85,7 @@ async fn losing_the_power_of_all_members_at_once_loses_nothing() {
     let record = traffic.finish().await;
     check::assert_none(&check::faults(&cluster, &record).await);
     println!(
-        "power loss, {} rounds in {:.1?} on {}: {} writes acknowledged and found, {} unknown",
+        "power loss, {} rounds in {:.1?} on {}: {} acknowledged writes verified, {} unknown",
         machine::fault_rounds(),
         begin.elapsed(),
         disks.home.path().display(),
@@ -94,18 +94,18 @@ async fn losing_the_power_of_all_members_at_once_loses_nothing() {
     );
 }
 
-/// The control: a server that does not sync must be caught, or the test above shows nothing.
+/// Negative control: the test above is meaningful only if it catches a server that does not sync.
 #[tokio::test]
 async fn without_syncing_a_power_loss_is_noticed() {
     let _turn = machine::exclusive();
     if !Path::new(NO_SYNC_LIBRARY).exists() {
-        machine::announce(&format!("SKIPPED the control of power loss: no {NO_SYNC_LIBRARY}"));
+        machine::announce(&format!("SKIPPED power loss control: no {NO_SYNC_LIBRARY}"));
         return;
     }
-    let Some(disks) = Disks::make("the control of power loss") else { return };
+    let Some(disks) = Disks::make("power loss control") else { return };
     let mut setup = disks.setup();
     if is_written_in_go(&setup.binary) {
-        // Go calls the kernel without the C library, so preloading changes nothing for etcd.
+        // Go makes syscalls without libc, so preloading has no effect on etcd.
         setup.flags.push("--unsafe-no-fsync".to_owned());
     } else {
         setup.environment.push(("LD_PRELOAD".to_owned(), NO_SYNC_LIBRARY.to_owned()));
@@ -120,10 +120,10 @@ async fn without_syncing_a_power_loss_is_noticed() {
             check::faults(&cluster, &record).await
         }
         Ok(Err(refusal)) => vec![refusal],
-        Err(_) => vec![format!("the members are not ready in {CONTROL_DEADLINE:?}")],
+        Err(_) => vec![format!("members not ready after {CONTROL_DEADLINE:?}")],
     };
     assert!(!faults.is_empty(), "{} was not caught", server_under_test().display());
-    println!("without syncing: {} faults, such as: {}", faults.len(), faults[0]);
+    println!("without fsync: {} violations, such as: {}", faults.len(), faults[0]);
 }
 
 fn is_written_in_go(binary: &Path) -> bool {

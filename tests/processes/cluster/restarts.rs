@@ -1,5 +1,4 @@
-//! Members that start again: one after the other, as for every upgrade, and all of them before they
-//! were a cluster.
+//! Tests of rolling restarts, and of restarts before bootstrap has completed.
 
 use std::time::Duration;
 
@@ -20,15 +19,15 @@ async fn a_rolling_restart_fails_no_request_of_clients_that_retry() {
     let mut told = roll(&mut cluster).await.unwrap();
     let gap = told.longest_gap();
     machine::announce(&format!(
-        "rolling restart: {} requests, {} attempts repeated, longest gap {gap:?}",
+        "rolling restart: {} requests, {} retries, longest gap {gap:?}",
         told.requests, told.repeated
     ));
     assert!(told.failed.is_empty(), "{:#?}", told.failed);
-    // Two seconds of load at the least, and members that go are noticed.
+    // Expect at least 2 s of load, and retries caused by the restarts.
     assert!(told.requests > 500 && told.repeated > 0, "{} requests", told.requests);
 }
 
-/// Each has begun by itself, and nobody was there to agree.
+/// Each initial member first runs alone, without a quorum.
 #[tokio::test]
 async fn founders_that_never_met_found_their_cluster_when_they_are_back() {
     let _turn = machine::exclusive();
@@ -36,12 +35,12 @@ async fn founders_that_never_met_found_their_cluster_when_they_are_back() {
     for at in 0..3 {
         cluster.spawn(at);
         let mut client = cluster.client(at).await;
-        // From then on it has a log.
+        // A non-zero term means that the member has a log.
         while client.status().await.map_or(0, |status| status.raft_term()) == 0 {
             sleep(PAUSE).await;
         }
         cluster.kill(&[at]);
     }
-    // Members are ready once the cluster knows them.
+    // Readiness implies that the cluster has formed.
     cluster.restart(&[0, 1, 2]).await.unwrap();
 }

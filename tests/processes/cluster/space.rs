@@ -1,4 +1,4 @@
-//! Members that run out of space: by their quota, and because the disk is full.
+//! Tests of the NOSPACE alarm, raised by the storage quota or by a full disk.
 
 use std::{
     fs::File,
@@ -17,12 +17,12 @@ use testkit::disk::Disk;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Longer than a member takes to notice what happens to its disk.
+/// Time allowed for a member to detect a change in disk space.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[track_caller]
 fn is_refused<T: std::fmt::Debug>(result: Result<T, Error>) {
-    let error = result.expect_err("it is refused").to_string();
+    let error = result.expect_err("write succeeded").to_string();
     assert!(error.contains(NO_SPACE), "{error}");
 }
 
@@ -34,12 +34,12 @@ async fn alarms(client: &mut Client) -> Vec<(u64, AlarmType)> {
 async fn until_alarms(client: &mut Client, count: usize) {
     let begin = Instant::now();
     while alarms(client).await.len() != count {
-        assert!(begin.elapsed() < PATIENCE, "not {count} alarms in {PATIENCE:?}");
+        assert!(begin.elapsed() < PATIENCE, "expected {count} alarms within {PATIENCE:?}");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Puts until there is no space. How often that went well.
+/// Puts until the quota is exceeded. Returns the number of successful puts.
 async fn fill(client: &mut Client, key: &str, value: &[u8]) -> usize {
     for count in 0..100_000 {
         if let Err(error) = client.put(key, value, None).await {
@@ -56,7 +56,7 @@ async fn compact(client: &mut Client) {
     client.compact(revision, Some(physical)).await.unwrap();
 }
 
-/// By which an API server claims the next compaction.
+/// Returns the transaction with which a Kubernetes API server claims the next compaction.
 fn kubernetes_compaction() -> Txn {
     const KEY: &str = "compact_rev_key";
     Txn::new()
@@ -80,7 +80,7 @@ async fn a_full_quota_refuses_writes_until_there_is_space_and_the_alarm_is_off()
     is_refused(cluster.client(1).await.put("third", "a", None).await);
     is_refused(client.lease_grant(60, None).await);
     client.delete("first", None).await.unwrap();
-    // Another server, which refuses it, may be under test.
+    // The server under test may be etcd, which rejects this.
     if std::env::var_os("ORRERY_BIN").is_none() {
         assert!(client.txn(kubernetes_compaction()).await.unwrap().succeeded());
     }
@@ -111,7 +111,7 @@ async fn an_alarm_that_may_goes_by_itself_when_a_compaction_has_made_space() {
     let mut client = cluster.client(0).await;
     fill(&mut client, "key", &[b'b'; 4096]).await;
     until_alarms(&mut client, 1).await;
-    // There is nothing to give back yet.
+    // No space can be reclaimed before the compaction.
     sleep(Duration::from_secs(2)).await;
     assert_eq!(alarms(&mut client).await.len(), 1);
     compact(&mut client).await;
@@ -137,7 +137,7 @@ async fn a_member_is_served_while_it_defragments() {
     }
     defragmenting.await.unwrap().unwrap();
     let after = client.status().await.unwrap();
-    assert!(served > 0, "nothing was served meanwhile");
+    assert!(served > 0, "no write completed during defragmentation");
     assert!(after.db_size() < before.db_size() / 5, "{before:?} {after:?}");
     let log = cluster.log(0);
     for line in ["starting defragment", "finished defragmenting directory", "finished defragment"] {
@@ -179,7 +179,7 @@ async fn the_alarms_of_a_removed_member_are_deactivated() {
     assert_eq!(alarms(&mut client).await, [(own, full)]);
 }
 
-/// Writes to a file until the disk has nothing left.
+/// Writes to a file until the disk is full.
 fn fill_disk(path: &Path) {
     let mut file = File::create(path).unwrap();
     for length in [1 << 20, 4096, 1] {
@@ -194,7 +194,7 @@ async fn a_full_disk_is_an_alarm_and_not_the_end() {
     let home = setup.data_dirs[0].parent().unwrap().to_owned();
     let disk = match Disk::make(&home, "small", 2) {
         Ok(disk) => disk,
-        Err(why) => return eprintln!("skipped, for want of a disk of its own: {why}"),
+        Err(why) => return eprintln!("SKIPPED: no disk: {why}"),
     };
     setup.data_dirs[0] = disk.path().join("data");
     setup.flags.push("--auto-disarm-nospace".to_owned());
@@ -203,7 +203,7 @@ async fn a_full_disk_is_an_alarm_and_not_the_end() {
     for round in 0..200 {
         client.put(format!("key{round}"), vec![round as u8; 10_000], None).await.unwrap();
     }
-    // A turn of the watch, so that the reserve is there.
+    // Wait for one disk check, which creates the reserve file.
     sleep(Duration::from_secs(1)).await;
     let filler = disk.path().join("filler");
     tokio::task::spawn_blocking({
@@ -222,7 +222,7 @@ async fn a_full_disk_is_an_alarm_and_not_the_end() {
     until_alarms(&mut client, 0).await;
     client.put("key", "value", None).await.unwrap();
     cluster.stop(0).await;
-    // It lies in the cluster's directory, which can't go before it.
+    // Unmount first, because the disk is inside the cluster's directory.
     drop(disk);
     drop(cluster);
 }

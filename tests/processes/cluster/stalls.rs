@@ -1,4 +1,4 @@
-//! Leases while applying or the disk stalls for longer than they live.
+//! Tests of lease renewal while apply or fsync stalls for longer than the TTL.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ const TTL_SECS: i64 = 4;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Far less than the stall, which lasts until the member is killed.
+/// Much shorter than the stall, which lasts until the member is killed.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// Three members that stop applying for good at a put of `stall-apply`, and syncing their log at a
-/// put of `stall-sync`. `None` if they can't.
+/// Starts 3 members that permanently stall apply on a put of `stall-apply`, and log syncs on a put
+/// of `stall-sync`. Returns `None` without failpoints.
 async fn stalling() -> Option<Cluster> {
     let mut setup = Setup::new(3);
     setup.environment.push(("FAILPOINTS".into(), "apply-stalled=pause;sync-stalled=pause".into()));
@@ -31,7 +31,7 @@ async fn stalling() -> Option<Cluster> {
     Some(cluster)
 }
 
-/// The same, but only member 0 stalls, and `leader` leads.
+/// Like `stalling`, but only member 0 stalls, and `leader` is made the leader.
 async fn one_stalling(leader: usize) -> Option<Cluster> {
     let mut cluster = stalling().await?;
     cluster.set_environment(&[]);
@@ -44,7 +44,7 @@ async fn one_stalling(leader: usize) -> Option<Cluster> {
     Some(cluster)
 }
 
-/// Puts a key every few milliseconds, without waiting for answers, until the handle is dropped.
+/// Puts a key every 4 ms without awaiting responses, until the handle is dropped.
 fn keep_writing(writer: Client) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
@@ -63,7 +63,7 @@ async fn renew_during_stall(mut client: Client, trigger: &'static str, pause: Du
     client.put(format!("held/{id}"), "", Some(PutOptions::new().with_lease(id))).await.unwrap();
     let (mut keeper, mut answers) = client.lease_keep_alive(id).await.unwrap();
     let stall = tokio::spawn(async move {
-        // All callers have their leases by then.
+        // Let all concurrent callers obtain their leases first.
         sleep(Duration::from_secs(2)).await;
         staller.put(trigger, "", None).await.is_ok()
     });
@@ -71,7 +71,7 @@ async fn renew_during_stall(mut client: Client, trigger: &'static str, pause: Du
     while Instant::now() < end {
         sleep(pause).await;
         keeper.keep_alive().await.unwrap();
-        let answer = timeout(ANSWER_MAX, answers.message()).await.expect("no answer");
+        let answer = timeout(ANSWER_MAX, answers.message()).await.expect("timed out");
         assert_eq!(answer.unwrap().unwrap().ttl(), TTL_SECS);
     }
     stall.await.unwrap()
@@ -104,12 +104,12 @@ async fn renewals_are_answered_at_a_follower_that_cannot_sync_its_log() {
     let renewing = renew_during_stall(cluster.client(0).await, "stall-sync", RENEWAL_INTERVAL);
     assert!(Box::pin(renewing).await, "the other two are a quorum");
 
-    // It answers heartbeats, but must not count towards a commit.
+    // The stalled follower responds to heartbeats, but must not count towards a commit.
     cluster.kill(&[2]);
     cluster.client(1).await.put("unsynced", "", None).await.unwrap_err();
 }
 
-/// After half of the TTL the leader writes a checkpoint, which the renewal has to take back.
+/// After half the TTL the leader writes a lease checkpoint, which the renewal must reset.
 #[tokio::test]
 async fn a_late_renewal_by_an_authenticated_user_is_answered() {
     let Some(cluster) = stalling().await else { return };
@@ -120,7 +120,7 @@ async fn a_late_renewal_by_an_authenticated_user_is_answered() {
     let options = ConnectOptions::new().with_user("root", "secret");
     let root = Client::connect([cluster.endpoint(0)], Some(options)).await.unwrap();
     let renewing = renew_during_stall(root, "stall-apply", Duration::from_millis(2700));
-    assert!(!Box::pin(renewing).await, "applying has not stalled");
+    assert!(!Box::pin(renewing).await, "apply has not stalled");
 }
 
 #[tokio::test]
@@ -134,5 +134,5 @@ async fn a_stalled_leader_does_not_renew_a_lease_that_a_follower_has_revoked() {
     follower.lease_revoke(revoked).await.unwrap();
     let renewed = timeout(ANSWER_MAX, follower.lease_keep_alive(revoked)).await;
     assert!(!matches!(renewed, Ok(Ok(_))), "the revoked lease was renewed");
-    timeout(ANSWER_MAX, follower.lease_keep_alive(kept)).await.expect("no answer").unwrap();
+    timeout(ANSWER_MAX, follower.lease_keep_alive(kept)).await.expect("timed out").unwrap();
 }

@@ -1,4 +1,5 @@
-//! The term in a header is that of the state that answered. Patroni tells stale members by it.
+//! Tests that response headers carry the term of the applied state. Patroni uses it to detect stale
+//! members.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use testkit::{machine::announce, members::Cluster};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The value of `primary` with the header's term: by a range, and by a transaction.
+/// Reads `primary` serializably. Returns its value, and the header terms of a range and a
+/// transaction.
 async fn read_locally(client: &mut Client) -> (String, [u64; 2]) {
     let local = || Some(GetOptions::new().with_serializable());
     let got = client.get("primary", local()).await.unwrap();
@@ -44,7 +46,7 @@ async fn a_member_that_has_voted_in_a_new_term_answers_old_data_with_the_old_ter
 
     let begin = Instant::now();
     while behind.status().await.unwrap().raft_term() < new_term {
-        assert!(begin.elapsed() < PATIENCE, "it does not hear of term {new_term}");
+        assert!(begin.elapsed() < PATIENCE, "member did not reach term {new_term}");
         sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(read_locally(&mut behind).await, ("db1".to_owned(), [old_term; 2]));

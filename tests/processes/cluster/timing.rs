@@ -1,4 +1,4 @@
-//! Another timing of elections, agreed on by members that run, while clients write.
+//! Tests of changing the election timing of a running cluster under load.
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +19,7 @@ use tokio::{
 
 use testkit::members::{Cluster, Setup};
 
-/// Far longer than members take to agree and to change one after the other.
+/// Ample time for the members to agree and switch one at a time.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(50);
@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_millis(50);
 const ELECTION: &str = "orrery_election_timeout_seconds";
 const CHANGES: &str = "orrery_timing_changes_total";
 
-/// A number that a member shows.
+/// Returns the value of a member's metric.
 async fn shown(cluster: &Cluster, at: usize, name: &str) -> f64 {
     let mut socket = TcpStream::connect(cluster.client_address(at)).await.unwrap();
     let request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
@@ -39,7 +39,7 @@ async fn shown(cluster: &Cluster, at: usize, name: &str) -> f64 {
     value.unwrap_or_else(|| panic!("no {name} in {page}")).parse().unwrap()
 }
 
-/// Waits until each member goes by its election timeout, in seconds.
+/// Waits until the members use the expected election timeouts, in seconds.
 async fn until_all_wait(cluster: &Cluster, expected: [f64; 3]) {
     let begin = Instant::now();
     loop {
@@ -55,7 +55,7 @@ async fn until_all_wait(cluster: &Cluster, expected: [f64; 3]) {
     }
 }
 
-/// Writes one key after the other, each once.
+/// Writes distinct keys sequentially.
 struct Writer {
     stop: Arc<AtomicBool>,
     written: JoinHandle<Written>,
@@ -106,7 +106,7 @@ async fn a_change_of_timing_costs_no_request() {
     for at in [0, 1] {
         writers.push(Writer::start(cluster.client(at).await, at));
     }
-    // The longest that anybody wants counts: the others follow, there and back.
+    // The longest timeout that any member requests wins, both when it rises and when it falls.
     for (timing, election) in [("global", 2.5), ("regional", 1.0)] {
         cluster.set_flags(&[&format!("--timing={timing}")]);
         cluster.stop(2).await;
@@ -124,7 +124,7 @@ async fn a_change_of_timing_costs_no_request() {
         assert_eq!(written.failed, [""; 0]);
         let found = cluster.client(2).await.get(format!("{at}/"), Some(all.clone())).await.unwrap();
         let kept = found.kvs().iter().map(|kv| kv.key_str().unwrap().to_owned());
-        assert!(kept.collect::<BTreeSet<_>>() == written.acknowledged, "lost or invented");
+        assert!(kept.collect::<BTreeSet<_>>() == written.acknowledged, "lost or spurious keys");
     }
 }
 
@@ -138,7 +138,7 @@ async fn flags_of_a_member_win_over_what_the_others_agree_on() {
     ];
     let mut cluster = setup.start().await;
     until_all_wait(&cluster, [2.5, 2.5, 1.5]).await;
-    // What was agreed on is there from the start.
+    // The agreed timing is persisted, so it applies from startup.
     cluster.stop(1).await;
     cluster.restart(&[1]).await.unwrap();
     until_all_wait(&cluster, [2.5, 2.5, 1.5]).await;

@@ -1,4 +1,4 @@
-//! Clients that write and watch while members fail, and the record of what they were told.
+//! A write and watch workload for fault tests, which records everything that clients observe.
 
 use std::{
     sync::{
@@ -17,60 +17,59 @@ use tokio::{
 
 use testkit::members::client;
 
-/// Everything that traffic writes is under here.
+/// Prefix of all keys in the workload.
 pub(crate) const PREFIX: &str = "writes/";
 
 const WRITERS_PER_ENDPOINT: usize = 3;
 
-/// Few, so that keys are overwritten all the time.
+/// Small, so that keys are overwritten constantly.
 const KEYS_PER_WRITER: u64 = 8;
 
-/// After this the outcome of a request is taken to be unknown. A member that can't do it says so
-/// after 7 s.
+/// After this, a request's outcome is unknown. The server's own timeout is 7 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Between attempts at a member that does not answer.
+/// Backoff after a failed request.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Traffic must flow again this long after a fault that leaves a majority.
+/// Time allowed for writes to resume after a fault that leaves a quorum.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A watcher must have seen everything this long after the last write.
+/// Time allowed for watchers to catch up after the last write.
 const WATCH_DEADLINE: Duration = Duration::from_secs(20);
 
-/// One change of one key, as a write was told or a watcher saw it.
+/// A change to one key, as acknowledged to a writer or seen by a watcher.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Change {
     pub revision: i64,
     pub key: String,
-    /// Each value is written once. Deletes do not occur.
+    /// Unique for each write. The workload never deletes.
     pub value: String,
 }
 
-/// What clients were told.
+/// The observations of all clients.
 #[derive(Default)]
 pub(crate) struct Record {
     pub acknowledged: Vec<Change>,
-    /// What each watcher saw, in its order.
+    /// Each watcher's events, in order of arrival.
     pub watched: Vec<Vec<Change>>,
-    /// Requests that failed or timed out: done or not, nobody knows.
+    /// Requests that failed or timed out, and may or may not have been applied.
     pub unknown: u64,
-    /// Those of them that failed, and not as unavailable: a client that retries that had given up.
+    /// Errors other than `Unavailable`, on which a retrying client would have given up.
     pub not_retryable: Vec<String>,
-    /// Revision of the last write, which was acknowledged after all others had ended.
+    /// Revision of the final write, made after all writers had stopped.
     pub last_revision: i64,
-    /// What clients saw that must never be seen.
+    /// Consistency violations that clients observed.
     pub faults: Vec<String>,
 }
 
 #[derive(Default)]
 struct Progress {
     acknowledged: AtomicU64,
-    /// The highest revision that any client was told.
+    /// The highest revision that any client has seen.
     highest: AtomicI64,
 }
 
-/// Writers on every endpoint, and as many watchers that move on to another member when theirs dies.
+/// Runs writers and one watcher per endpoint. Watchers fail over to other members.
 pub(crate) struct Traffic {
     endpoints: Vec<String>,
     progress: Arc<Progress>,
@@ -99,7 +98,7 @@ impl Traffic {
         traffic
     }
 
-    /// Writes at one more endpoint.
+    /// Adds writers for another endpoint.
     pub(crate) fn extend(&mut self, endpoint: String) {
         self.endpoints.push(endpoint);
         self.write_at(self.endpoints.len() - 1);
@@ -117,25 +116,25 @@ impl Traffic {
         }
     }
 
-    /// Waits until that many more writes are acknowledged.
+    /// Waits until `count` more writes are acknowledged.
     pub(crate) async fn flows(&self, more: u64) -> Result<(), String> {
         let goal = self.progress.acknowledged.load(SeqCst) + more;
         let begin = Instant::now();
         while self.progress.acknowledged.load(SeqCst) < goal {
             if begin.elapsed() > RECOVERY_DEADLINE {
-                return Err(format!("no {more} writes acknowledged in {RECOVERY_DEADLINE:?}"));
+                return Err(format!("fewer than {more} writes in {RECOVERY_DEADLINE:?}"));
             }
             sleep(Duration::from_millis(5)).await;
         }
         Ok(())
     }
 
-    /// Ends the writers, then lets the watchers see everything.
+    /// Stops the writers and waits for the watchers to catch up.
     pub(crate) async fn finish(mut self) -> Record {
         self.stop.send_replace(true);
         let mut record = Record::default();
         while let Some(written) = self.writers.join_next().await {
-            let written = written.expect("a writer does not panic");
+            let written = written.expect("writer panicked");
             record.acknowledged.extend(written.acknowledged);
             record.unknown += written.unknown;
             record.not_retryable.extend(written.not_retryable);
@@ -151,10 +150,10 @@ impl Traffic {
         record.acknowledged.append(&mut last.record.acknowledged);
         self.last_revision.send_replace(record.last_revision);
         while let Ok(Some(seen)) = timeout(WATCH_DEADLINE, self.watchers.join_next()).await {
-            record.watched.push(seen.expect("a watcher does not panic"));
+            record.watched.push(seen.expect("watcher panicked"));
         }
         for _ in 0..self.watchers.len() {
-            record.faults.push(format!("a watcher did not reach the end in {WATCH_DEADLINE:?}"));
+            record.faults.push(format!("watcher still behind after {WATCH_DEADLINE:?}"));
         }
         record
     }
@@ -194,7 +193,7 @@ impl Writer {
         panic!("the last write is never acknowledged");
     }
 
-    /// The revision, if the write was acknowledged.
+    /// Writes a key. Returns the revision if the write was acknowledged.
     async fn write(&mut self, client: &mut Client, sequence: u64) -> Option<i64> {
         let key = format!("{PREFIX}{}/{}", self.name, sequence % KEYS_PER_WRITER);
         let value = format!("{}-{sequence}", self.name);
@@ -209,7 +208,7 @@ impl Writer {
                 return None;
             }
             Err(_) => {
-                self.record.not_retryable.push(format!("no answer in {REQUEST_TIMEOUT:?}"));
+                self.record.not_retryable.push(format!("timed out after {REQUEST_TIMEOUT:?}"));
                 return None;
             }
         };
@@ -224,7 +223,7 @@ impl Writer {
         Some(revision)
     }
 
-    /// A linearizable read must not show a store older than any answer given before it began.
+    /// Checks that a linearizable read is at least as new as every earlier response.
     async fn read(&mut self, client: &mut Client) {
         let before = self.progress.highest.load(SeqCst);
         let Ok(Ok(reply)) = timeout(REQUEST_TIMEOUT, client.get(PREFIX, None)).await else {
@@ -238,7 +237,7 @@ impl Writer {
     }
 }
 
-/// gRPC's number for "try again, perhaps elsewhere".
+/// gRPC's `UNAVAILABLE` status code.
 const UNAVAILABLE: i32 = 14;
 
 fn is_unavailable(error: &etcd_client::Error) -> bool {
@@ -249,9 +248,9 @@ fn is_unavailable(error: &etcd_client::Error) -> bool {
     }
 }
 
-/// Watches everything from the first revision to the last, across the deaths of members.
+/// Watches from revision 1 to `last`, failing over between `endpoints`.
 ///
-/// Takes the last revision from outside, because nobody knows it until the writers have ended.
+/// `last` is a channel because the final revision is known only after the writers stop.
 pub(crate) async fn watch_on(
     endpoints: Vec<String>,
     mut last: watch::Receiver<i64>,
@@ -261,9 +260,9 @@ pub(crate) async fn watch_on(
         let endpoint = &endpoints[attempt % endpoints.len()];
         let until = last.clone();
         tokio::select! {
-            // It ends when the stream does; then the next member is asked.
+            // The stream closed; try the next member.
             () = watch_once(endpoint, &mut seen, &until) => {}
-            // The last revision has just become known, and may already have been seen.
+            // The final revision was just set, and may already have been seen.
             _ = last.changed() => {}
         }
         if seen.last().is_some_and(|change| change.revision >= *last.borrow()) {
@@ -283,7 +282,7 @@ async fn watch_once(endpoint: &str, seen: &mut Vec<Change>, last: &watch::Receiv
     while let Ok(Some(response)) = stream.message().await {
         for event in response.events() {
             let kv = event.kv().expect("an event has a key");
-            assert_eq!(event.event_type(), EventType::Put, "nobody deletes");
+            assert_eq!(event.event_type(), EventType::Put, "unexpected delete");
             seen.push(Change {
                 revision: kv.mod_revision(),
                 key: kv.key_str().unwrap().to_owned(),

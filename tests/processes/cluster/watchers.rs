@@ -1,4 +1,4 @@
-//! Many watchers, and one that never reads.
+//! Tests with thousands of watchers, and with watchers that never read.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ async fn each_watcher_gets_its_key(watchers: usize) {
     }
     let mut told = BTreeMap::new();
     while told.len() < watchers {
-        let response = stream.message().await.unwrap().expect("the stream goes on");
+        let response = stream.message().await.unwrap().expect("stream closed");
         assert_eq!(response.events().len(), 1);
         let kv = response.events()[0].kv().unwrap();
         assert_eq!(kv.key_str().unwrap(), keys[&response.watch_id()]);
@@ -46,22 +46,22 @@ async fn each_watcher_gets_its_key(watchers: usize) {
 }
 
 async fn created(stream: &mut WatchStream) -> i64 {
-    let response = stream.message().await.unwrap().expect("the stream goes on");
+    let response = stream.message().await.unwrap().expect("stream closed");
     assert!(response.created());
     response.watch_id()
 }
 
-/// What is written while the one that does not read is away.
+/// Number of writes made while the stalled watchers do not read.
 const WRITES: usize = 1500;
 const VALUE_BYTES: usize = 100_000;
 
-/// More than buffers on the way hold, and a small part of what is written.
+/// More than the transport buffers hold, but only a third of the data written.
 const MEMORY_BYTES_MAX: u64 = (WRITES * VALUE_BYTES / 3) as u64;
 
 #[tokio::test]
 async fn a_reader_that_never_reads_costs_little_and_holds_up_nobody() {
     let cluster = Cluster::start(1).await;
-    // The same without it, for what the writes themselves cost; keys are overwritten.
+    // Measure a baseline without stalled watchers. Both runs overwrite the same keys.
     write_and_watch(&cluster, "a").await;
     let before = peak_resident_bytes(cluster.pid(0));
     let mut lazy = Vec::new();
@@ -74,12 +74,12 @@ async fn a_reader_that_never_reads_costs_little_and_holds_up_nobody() {
     let grown = peak_resident_bytes(cluster.pid(0)).saturating_sub(before);
     let mib = |bytes: u64| bytes >> 20;
     announce(&format!(
-        "20 watchers that never read {} MiB cost {} MiB of memory",
+        "20 stalled watchers with a backlog of {} MiB use {} MiB of memory",
         mib((WRITES * VALUE_BYTES) as u64),
         mib(grown)
     ));
-    assert!(grown < MEMORY_BYTES_MAX, "{} MiB more", mib(grown));
-    // Whoever begins to read late has missed nothing.
+    assert!(grown < MEMORY_BYTES_MAX, "RSS grew by {} MiB", mib(grown));
+    // A stalled watcher that resumes still receives every event.
     let mut late = lazy.pop().unwrap();
     assert_eq!(read(&mut late, "b").await, WRITES);
 }
@@ -89,7 +89,7 @@ async fn watch_everything(cluster: &Cluster) -> WatchStream {
     cluster.client(0).await.watch("", Some(options)).await.unwrap()
 }
 
-/// Writes, with a watcher that reads along and must get all of it.
+/// Writes while an active watcher checks that it receives every event.
 async fn write_and_watch(cluster: &Cluster, value: &str) {
     let mut stream = watch_everything(cluster).await;
     created(&mut stream).await;
@@ -105,11 +105,11 @@ async fn write_and_watch(cluster: &Cluster, value: &str) {
     assert_eq!(read, WRITES);
 }
 
-/// Reads so many events of that value, in order.
+/// Reads `WRITES` events, checking their value and order.
 async fn read(stream: &mut WatchStream, value: &str) -> usize {
     let (mut count, mut newest) = (0, 0);
     while count < WRITES {
-        let response = stream.message().await.unwrap().expect("the stream goes on");
+        let response = stream.message().await.unwrap().expect("stream closed");
         for event in response.events() {
             let kv = event.kv().unwrap();
             assert!(kv.value().starts_with(value.as_bytes()) && kv.mod_revision() > newest);

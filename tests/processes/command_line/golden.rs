@@ -1,7 +1,7 @@
-//! Flags and refusals as a real etcd has them, recorded in `tests/golden/`.
+//! Golden tests against etcd's flags and flag errors, recorded in `tests/golden/`.
 //!
-//! `make golden` compares the records with an etcd that `ETCD` names, and writes them anew with
-//! `ORRERY_GOLDEN_RECORD=1`.
+//! `make golden` compares the files with the etcd binary in `ETCD`. With `ORRERY_GOLDEN_RECORD=1`
+//! it rewrites them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +18,10 @@ use testkit::{machine::announce, peers};
 const FLAGS: &str = include_str!("../../golden/flags.txt");
 const REFUSALS: &str = include_str!("../../golden/refusals.txt");
 
-/// Whatever an etcd refuses, it refuses within that time.
+/// Time within which etcd exits on invalid flags.
 const REFUSAL_MAX: Duration = Duration::from_secs(10);
 
-/// The flags in a help, each with its default as it is printed there.
+/// Parses `--help` output into flag names and their printed defaults.
 fn listed(help: &str) -> BTreeMap<String, String> {
     let flag = |line: &str| {
         let line = line.strip_prefix("  --")?;
@@ -35,14 +35,15 @@ fn lines(golden: &str) -> impl Iterator<Item = Vec<&str>> {
     golden.lines().map(|line| line.split('\t').collect())
 }
 
-/// What our help must say where etcd's help says this; `None` where we have no such flag.
+/// Returns the default that Orrery's help must print, given etcd's. `None` means that the flag must
+/// not exist.
 fn expected<'a>(name: &str, printed: &'a str) -> Option<&'a str> {
     match (name, printed) {
-        // Neither server should find the other's data by accident.
+        // Differs so that neither server opens the other's data by accident.
         ("data-dir", _) => Some("${name}.orrery"),
-        // Still in etcd's help, and unknown to etcd.
+        // Still listed in etcd's help, although etcd no longer accepts them.
         ("discovery" | "discovery-proxy", _) => None,
-        // What etcd takes by default, and its help leaves out.
+        // etcd's actual defaults, which its help omits.
         ("max-concurrent-streams", "math.MaxUint32") => Some("4294967295"),
         ("backend-batch-interval" | "compaction-sleep-interval", "") => Some("0s"),
         ("bootstrap-defrag-threshold-megabytes", "") => Some("0"),
@@ -62,7 +63,7 @@ fn every_flag_of_etcd_is_there_under_its_name_and_with_its_default() {
         let [name, printed] = line.as_slice() else { panic!("{line:?}") };
         assert_eq!(ours.remove(*name).as_deref(), expected(name, printed), "--{name}");
     }
-    // Those of our own that a release has had; a new one need not be listed before it is released.
+    // Released Orrery flags must not disappear. Add a new flag here once it is released.
     let released = [
         "auto-disarm-nospace",
         "default-consistency",
@@ -75,7 +76,7 @@ fn every_flag_of_etcd_is_there_under_its_name_and_with_its_default() {
         "zone",
     ];
     for name in released {
-        assert!(ours.contains_key(name), "--{name} is gone");
+        assert!(ours.contains_key(name), "--{name} was removed");
     }
 }
 
@@ -90,7 +91,7 @@ fn what_etcd_refuses_is_refused_with_its_words_and_its_status() {
     }
 }
 
-/// The reason, in what is written to standard error by who ends with this status.
+/// Extracts the error message from the stderr of a process that exited with `code`.
 fn told(code: &str, stderr: &str) -> Option<String> {
     if code == "2" {
         return stderr.lines().next().map(str::to_owned);
@@ -129,7 +130,7 @@ fn the_records_are_what_etcd_says() {
     }
 }
 
-/// Exit status and words of an etcd that is called so.
+/// Runs etcd with `arguments`, and returns its exit code and error message.
 fn refusal(etcd: &Path, arguments: &str) -> (String, String) {
     let dir = TempDir::new().unwrap();
     let log = std::fs::File::create(dir.path().join("stderr")).unwrap();
@@ -144,7 +145,7 @@ fn refusal(etcd: &Path, arguments: &str) -> (String, String) {
         if start.elapsed() > REFUSAL_MAX {
             child.kill().unwrap();
             child.wait().unwrap();
-            panic!("etcd takes {arguments}");
+            panic!("etcd accepted {arguments}");
         }
         std::thread::sleep(Duration::from_millis(10));
     };

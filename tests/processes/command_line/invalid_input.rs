@@ -1,4 +1,4 @@
-//! What is refused: with which words, with which exit status, and that nothing is left behind.
+//! Tests of invalid command lines: the message, the exit status, and that no files are created.
 
 use std::process::Output;
 
@@ -6,14 +6,15 @@ use tempfile::TempDir;
 
 use super::{ANYWHERE, orrery, run};
 
-/// A tool refuses with exit status 1 and exactly that line, and nothing is written.
+/// Asserts that a subcommand exits with status 1 and exactly this error, and writes no files.
 #[track_caller]
 pub(crate) fn refuses(arguments: &[&str], message: &str) {
     let output = leaves_nothing(arguments, 1);
     assert_eq!(String::from_utf8_lossy(&output.stderr), format!("Error: {message}\n"));
 }
 
-/// What Go's flag package refuses ends with the usage and exit status 2, as in etcd.
+/// Asserts a flag parse error. As with Go's flag package in etcd, it prints the usage and exits
+/// with status 2.
 #[track_caller]
 fn refuses_the_form(arguments: &[&str], message: &str) {
     let output = leaves_nothing(arguments, 2);
@@ -21,7 +22,7 @@ fn refuses_the_form(arguments: &[&str], message: &str) {
     assert!(text.starts_with(&format!("{message}\nUsage:\n")), "{arguments:?}: {text}");
 }
 
-/// What etcd refuses after that is one line of the log, and exit status 1.
+/// Asserts a validation error. As in etcd, it logs one line and exits with status 1.
 #[track_caller]
 fn refuses_the_value(arguments: &[&str], error: &str) {
     let line = only_line(&leaves_nothing(arguments, 1));
@@ -30,7 +31,7 @@ fn refuses_the_value(arguments: &[&str], error: &str) {
     assert_eq!(line["error"], error, "{arguments:?}");
 }
 
-/// What shows when a member starts.
+/// Asserts an error that is detected only during member startup.
 #[track_caller]
 fn fails_to_start(arguments: &[&str], error: &str) {
     let line = only_line(&leaves_nothing(arguments, 1));
@@ -45,17 +46,17 @@ pub(crate) fn leaves_nothing(arguments: &[&str], code: i32) -> Output {
     let output = run(dir.path(), arguments);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
     assert!(output.stdout.is_empty());
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "{arguments:?} wrote something");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "{arguments:?} created files");
     output
 }
 
-/// The last line of the log, of which warnings about flags may come first.
+/// Returns the last log line, asserting that only warnings precede it.
 #[track_caller]
 pub(crate) fn only_line(output: &Output) -> serde_json::Value {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     let lines: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
-    let (last, before) = lines.split_last().expect("something is said");
+    let (last, before) = lines.split_last().expect("log is empty");
     assert!(before.iter().all(|line| line["level"] == "warn"), "{text}");
     last.clone()
 }

@@ -1,4 +1,4 @@
-//! Users, roles and tokens in scripts.
+//! Script commands for users, roles and tokens.
 
 use std::sync::{Arc, Mutex};
 
@@ -30,10 +30,10 @@ use super::{
     tokens::word,
 };
 
-/// A connection that says who asks.
+/// A channel that attaches the current auth token.
 pub(crate) type Connection = InterceptedService<Channel, Token>;
 
-/// What is shown with each request; clones share it.
+/// The auth token sent with each request. Shared between clones.
 #[derive(Clone, Default)]
 pub(crate) struct Token(Arc<Mutex<Option<MetadataValue<Ascii>>>>);
 
@@ -52,7 +52,7 @@ impl Interceptor for Token {
     }
 }
 
-/// The names of the requests here. Those behind `call` are told from each other by its first word.
+/// Names of the auth commands. `call` takes the method name as its first argument.
 pub(crate) const NAMES: [&str; 19] = [
     "auth_enable",
     "auth_disable",
@@ -75,20 +75,20 @@ pub(crate) const NAMES: [&str; 19] = [
     "call",
 ];
 
-/// An answer, or the token that a user was given.
+/// A formatted response, or an issued token.
 pub(crate) enum Answer {
     Lines(Option<ResponseHeader>, Lines),
     Token(Option<ResponseHeader>, String),
 }
 
-/// An answer with nothing but a header.
+/// Makes a call whose response has only a header.
 macro_rules! plain {
     ($client:ident.$call:ident($request:expr)) => {
         ($client.$call($request).await?.into_inner().header, Lines::new())
     };
 }
 
-/// Asks what the words say.
+/// Executes an auth command.
 pub(crate) async fn ask(
     connection: Connection,
     words: &[&str],
@@ -164,7 +164,7 @@ async fn ask_users(
             let request = AuthUserRevokeRoleRequest { name: own(name), role: own(role) };
             plain!(auth.user_revoke_role(request))
         }
-        other => panic!("{other:?} is no request"),
+        other => panic!("unknown request {other:?}"),
     })
 }
 
@@ -203,7 +203,7 @@ async fn ask_roles(
             let request = AuthRoleRevokePermissionRequest { role, key, range_end };
             plain!(auth.role_revoke_permission(request))
         }
-        other => panic!("{other:?} is no request"),
+        other => panic!("unknown request {other:?}"),
     })
 }
 
@@ -215,7 +215,7 @@ fn key(text: &&str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Calls a method of which it only matters whether it may be called.
+/// Calls a method only to check whether it is permitted.
 async fn call(connection: Connection, method: &str) -> Result<(), Status> {
     let mut cluster = ClusterClient::new(connection.clone());
     let mut maintenance = MaintenanceClient::new(connection);
@@ -251,7 +251,7 @@ async fn call(connection: Connection, method: &str) -> Result<(), Status> {
             let mut parts = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
             parts.message().await.map(drop)
         }
-        other => panic!("{other:?} is no method"),
+        other => panic!("unknown method {other:?}"),
     }
 }
 
@@ -261,7 +261,7 @@ fn named(what: &str, names: &[String]) -> Lines {
 
 fn kind_of(name: &str) -> i32 {
     Type::from_str_name(&name.to_uppercase()).map_or_else(
-        || name.parse().expect("a type of permission has a name or a number"),
+        || name.parse().expect("permission type is a name or a number"),
         Into::into,
     )
 }

@@ -1,5 +1,5 @@
-//! Random programs on a server of ours and an etcd, in step, until one is answered otherwise; that
-//! one is cut down to the shortest that still is, and written as a script.
+//! Differential fuzzing: runs random programs on Orrery and etcd in lockstep until a response
+//! differs, then shrinks that program and saves it as a script.
 
 use std::{
     cell::Cell,
@@ -25,20 +25,20 @@ use super::{
 };
 use testkit::members::Setup;
 
-/// Programs that run at once: most of their time is spent waiting for silence.
+/// Programs run in parallel. They mostly wait for streams to go quiet.
 const LANES: usize = 3;
 
-/// How long to search, and from where on.
+/// Configuration of a fuzzing run.
 pub(crate) struct Search {
     pub etcd: PathBuf,
     pub first_seed: u64,
     pub time: Duration,
 }
 
-/// A request as it was sent, and the answer.
+/// A request and its response.
 type Exchange = (Request, Lines);
 
-/// What both were asked, up to where they differ.
+/// The exchanges up to and including the first mismatch.
 struct Difference {
     agreed: Vec<Exchange>,
     etcd: Vec<Exchange>,
@@ -46,9 +46,9 @@ struct Difference {
 }
 
 impl Search {
-    /// Runs programs of one seed after the other. Fails at the first difference.
+    /// Runs programs with consecutive seeds. Panics at the first difference.
     pub(crate) async fn run(&self) {
-        announce(&format!("random programs, from seed {} on for {:?}", self.first_seed, self.time));
+        announce(&format!("random programs from seed {} for {:?}", self.first_seed, self.time));
         let begin = Instant::now();
         let tally = Tally { next_seed: Cell::new(self.first_seed), requests: Cell::new(0) };
         let lanes = (0..LANES).map(|_| self.lane(begin, &tally));
@@ -58,15 +58,15 @@ impl Search {
         let (end, requests) = (tally.next_seed.get(), tally.requests.get());
         let rate = requests as f64 / begin.elapsed().as_secs_f64();
         announce(&format!(
-            "random programs: {} of seeds {} to {} with {requests} requests, {rate:.0} a second, \
-             no difference",
+            "{} random programs (seeds {} to {}), {requests} requests at {rate:.0}/s, no \
+             difference",
             end - self.first_seed,
             self.first_seed,
             end - 1
         ));
     }
 
-    /// Runs program after program on servers of its own.
+    /// Runs programs on its own pair of servers until time is up.
     async fn lane(&self, begin: Instant, tally: &Tally) -> Result<(), Box<Found>> {
         let mut twins = Twins::start(&self.etcd).await;
         while begin.elapsed() < self.time || tally.next_seed.get() == self.first_seed {
@@ -85,7 +85,7 @@ impl Search {
     async fn report(&self, found: Found) -> ! {
         let Found { mut twins, program, difference: first } = found;
         let seed = program.seed;
-        announce(&format!("seed {seed} is answered otherwise:\n{}", first.text()));
+        announce(&format!("seed {seed} differs from etcd:\n{}", first.text()));
         let title = format!("Random program of seed {seed}");
         let mut smallest = first.script(&title, program.fresh);
         let shrunk = shrink::shrink(program, async |candidate| {
@@ -96,17 +96,17 @@ impl Search {
             difference.is_some()
         });
         if !shrunk.await {
-            announce("the same program was answered alike when it was run again");
+            announce("the difference did not reproduce");
         }
         let folder = run::folder().join("found");
         fs::create_dir_all(&folder).unwrap();
         let path = folder.join(format!("seed_{seed}.txt"));
         fs::write(&path, &smallest).unwrap();
-        panic!("seed {seed} is answered otherwise; see {}:\n{smallest}", path.display());
+        panic!("seed {seed} differs from etcd; see {}:\n{smallest}", path.display());
     }
 }
 
-/// How far all lanes have come.
+/// Progress shared by all workers.
 struct Tally {
     next_seed: Cell<u64>,
     requests: Cell<usize>,
@@ -118,7 +118,7 @@ struct Found {
     difference: Difference,
 }
 
-/// Names the seed of a program that did not come to its end.
+/// Prints the seed if its program panics.
 struct OnPanic(u64);
 
 impl Drop for OnPanic {
@@ -139,14 +139,14 @@ impl Twins {
     async fn start(binary: &PathBuf) -> Twins {
         let mut setup = Setup::new(1);
         setup.binary.clone_from(binary);
-        // Large futures, boxed so that those around them are not.
+        // Box these large futures to keep the enclosing ones small.
         let etcd = Box::pin(Asked::start(setup));
         let ours = Box::pin(Asked::start(Setup::new(1)));
         let (etcd, ours) = tokio::join!(etcd, ours);
         Twins { binary: binary.clone(), etcd, ours }
     }
 
-    /// Runs the program on both, to its end or the first difference.
+    /// Runs the program on both servers, and returns the first difference.
     async fn differ(&mut self, program: &Program) -> Option<Difference> {
         if program.fresh {
             let mut fresh = Twins::start(&self.binary).await;
@@ -172,16 +172,15 @@ impl Twins {
     }
 }
 
-/// Makes the beginning of the case newer than any compaction, so that no answer depends on what
-/// was run before.
+/// Starts a case above any compacted revision, so that responses do not depend on earlier programs.
 async fn begin(server: &mut Server) {
     let put = PutRequest { key: Bytes::from_static(b"a"), ..PutRequest::default() };
     server.answer(Request::Put(put)).await;
     server.begin_case().await;
 }
 
-/// Asks one thing, or at the end nothing, with what has come on streams so far where the answer or
-/// what comes then would depend on it.
+/// Executes one request, or `None` at the end of the program. First drains any watch streams whose
+/// pending events could affect the result.
 async fn play(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
     let streams = match request {
         None | Some(Request::Compact(_)) => server.streams(),
@@ -200,14 +199,14 @@ async fn play(server: &mut Server, request: Option<&Request>) -> Vec<Exchange> {
     if let Some(Request::Progress { stream }) = request {
         exchanges.push(server.progress(stream).await);
     }
-    // The answer to a cancel tells the revision when it was made: before anything else is changed.
+    // A cancel response carries the current revision, so collect it before the next write.
     if let Some(Request::Cancel { stream, .. }) = request {
         exchanges.extend(server.settle(stream).await);
     }
     exchanges
 }
 
-/// Without what may differ: etcd has the keys of a lease in no order, and time goes on.
+/// Removes nondeterminism: etcd's order of lease keys, and the remaining TTL.
 fn comparable(request: &Request, mut answer: Lines) -> Lines {
     if !matches!(request, Request::TimeToLive(_)) {
         return answer;
@@ -226,15 +225,15 @@ fn comparable(request: &Request, mut answer: Lines) -> Lines {
 }
 
 impl Difference {
-    /// What differs.
+    /// Formats the differing exchanges.
     fn text(&self) -> String {
         format!("etcd:\n{}\nours:\n{}", text(&self.etcd), text(&self.ours))
     }
 
-    /// All of it, with etcd's answers; what ours are is told in front.
+    /// Renders a script with etcd's responses, preceded by Orrery's differing ones as prose.
     fn script(&self, title: &str, fresh: bool) -> String {
         let condition = if fresh { "fresh\n" } else { "" };
-        let mut script = String::from("Ours ends with:\n");
+        let mut script = String::from("Orrery's last responses:\n");
         for line in text(&self.ours).lines() {
             let _ = writeln!(script, "    {line}");
         }

@@ -1,5 +1,5 @@
-//! What happens to a cluster in the middle of the scripts, and must change no answer: leader
-//! changes, compactions, restarts, and members that fall behind until they need a snapshot.
+//! Fault injection between script exchanges: leader changes, compactions, restarts and snapshot
+//! catch-up. None of them may change a response.
 
 use std::time::Duration;
 
@@ -14,25 +14,26 @@ use tonic::{Code, transport::Channel};
 use super::{request::Request, run::Between, script::Exchange, server::Server};
 use testkit::members::{Cluster, Setup};
 
-/// One exchange of so many, on average, has something happen before it.
+/// On average, 1 in this many exchanges is preceded by a fault.
 const ONE_IN: u32 = 20;
 
-/// A member that misses more entries than this needs a snapshot; see [`Turmoil::setup`].
+/// A member that misses more entries than this needs a snapshot; see [`Nemesis::setup`].
 const ENTRIES_KEPT: usize = 5;
 
-/// Longer than an election timeout, after which the others take a silent member for gone: for one
-/// that is there and behind they would keep their logs.
+/// Exceeds the election timeout, after which a paused member counts as down. Peers would retain
+/// their logs for a live member that lags.
 const UNTIL_GONE: Duration = Duration::from_millis(1500);
 
-/// Long enough for the others to drop what the member misses from their logs. What a leader has on
-/// its way to a member stays there, and a dial to one that stands still takes five seconds.
+/// Time for the peers to purge the missed entries. The leader retains entries that are in flight,
+/// and dialling a paused member takes 5 s to fail.
 const UNTIL_PURGED: Duration = Duration::from_secs(6);
 
-/// Leases that come and go while a member is away. They leave no trace but in the log.
+/// Leases granted and revoked while a member is paused. They add log entries without changing
+/// visible state.
 const LEASES_MISSED: i64 = 20;
 const FIRST_LEASE: i64 = 0x7fff_0000;
 
-/// Three members, and the one that is asked.
+/// Injects faults into a 3-member cluster. Requests go to member `target`.
 pub(crate) struct Turmoil {
     pub cluster: Cluster,
     pub asked: usize,
@@ -40,18 +41,18 @@ pub(crate) struct Turmoil {
     pub done: Done,
 }
 
-/// How often each thing has happened.
+/// Counts of injected faults.
 #[derive(Debug, Default)]
 pub(crate) struct Done {
     pub leader_changes: usize,
     pub compactions: usize,
     pub restarts: usize,
-    /// How often it was made to fall behind.
+    /// Times the target was paused until it fell behind.
     pub fallen_behind: usize,
 }
 
 impl Turmoil {
-    /// Members that keep little of their log.
+    /// Returns a setup with short log retention.
     pub(crate) fn setup() -> Setup {
         let mut setup = Setup::new(3);
         setup.flags = vec![
@@ -67,13 +68,13 @@ impl Turmoil {
         Turmoil { cluster, asked, random, done }
     }
 
-    /// Snapshots that the asked member had to install.
+    /// Returns the number of snapshots that the target installed.
     pub(crate) fn snapshots(&self) -> usize {
         self.cluster.log(self.asked).matches("installed a snapshot").count()
     }
 
     fn channel(&self, member: usize) -> Channel {
-        let endpoint = Channel::from_shared(self.cluster.endpoint(member)).expect("it is a URL");
+        let endpoint = Channel::from_shared(self.cluster.endpoint(member)).expect("valid URL");
         endpoint.connect_lazy()
     }
 
@@ -81,18 +82,18 @@ impl Turmoil {
         let leader = self.cluster.leader().await;
         let mut client = self.cluster.client(leader).await;
         let target = (leader + self.random.random_range(1..3)) % 3;
-        let status = self.cluster.client(target).await.status().await.expect("it runs");
+        let status = self.cluster.client(target).await.status().await.expect("member is running");
         let target = status.header().expect("a status has a header").member_id();
-        // Leadership may have gone elsewhere meanwhile.
+        // Leadership may have moved in the meantime.
         let moved = client.move_leader(target).await;
         self.done.leader_changes += usize::from(moved.is_ok());
     }
 
-    /// Up to what the case began with, so that all it can ask for is left.
+    /// Compacts up to the start of the case, so that all its revisions stay readable.
     async fn compact(&mut self, server: &Server) {
         let compact = CompactionRequest { revision: server.frame.base, physical: true };
         let done = KvClient::new(self.channel(self.asked)).compact(compact).await;
-        // It may have been compacted so far before.
+        // Fails if that revision is already compacted.
         self.done.compactions += usize::from(done.is_ok());
     }
 
@@ -102,7 +103,7 @@ impl Turmoil {
         self.done.restarts += 1;
     }
 
-    /// Stands still while the others go on, and must catch up by a snapshot.
+    /// Pauses the target until it needs a snapshot to catch up.
     async fn fall_behind(&mut self) {
         if self.cluster.leader().await == self.asked {
             return;
@@ -113,14 +114,14 @@ impl Turmoil {
         for id in FIRST_LEASE..FIRST_LEASE + LEASES_MISSED {
             let granted = leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await;
             granted.expect("two of three members are a quorum");
-            leases.lease_revoke(LeaseRevokeRequest { id }).await.expect("it was granted");
+            leases.lease_revoke(LeaseRevokeRequest { id }).await.expect("lease exists");
         }
         sleep(UNTIL_PURGED).await;
         self.cluster.resume(&[self.asked]);
         self.done.fallen_behind += 1;
     }
 
-    /// Until the asked member answers as if nothing had happened.
+    /// Waits until the target serves linearizable reads again.
     async fn settle(&self) {
         let mut client = KvClient::new(self.channel(self.asked));
         let range = RangeRequest { key: vec![0].into(), count_only: true, ..Default::default() };
@@ -132,13 +133,13 @@ impl Turmoil {
 
 impl Between for Turmoil {
     async fn exchange(&mut self, server: &mut Server, case: &[&Exchange], next: usize) {
-        // A new leader gives leases more time, which what counts seconds would notice.
+        // A new leader extends leases, which would break timing-sensitive cases.
         let is_timed = case.iter().any(|exchange| matches!(exchange.request, Request::Sleep(_)));
         if is_timed || !self.random.random_ratio(1, ONE_IN) {
             return;
         }
         let is_open = case[..next].iter().any(|exchange| is_open(&exchange.request));
-        // A watcher that catches up leaves requests for progress unanswered, and so does etcd's.
+        // As in etcd, a watcher that is catching up ignores progress requests.
         let asks_progress =
             case.iter().any(|exchange| matches!(exchange.request, Request::Progress { .. }));
         match self.random.random_range(0..4) {
@@ -152,7 +153,7 @@ impl Between for Turmoil {
     }
 }
 
-/// Does a request leave something open that a restart would end?
+/// Returns true if the request leaves a stream or call open that a restart would close.
 fn is_open(request: &Request) -> bool {
     match request {
         Request::Watch { .. } | Request::Observe(_) | Request::KeepAlive(_) => true,

@@ -1,5 +1,5 @@
-//! The state machine in this process as a target: no network, no Raft, and none of the checks that
-//! come before them.
+//! Runs scripts against an in-process state machine, without the network, Raft or request
+//! validation.
 
 use base::{
     proto::{
@@ -25,7 +25,7 @@ use super::{
     response::{self, Frame, Lines},
 };
 
-/// A store of its own.
+/// A state machine with its own in-memory store.
 pub(crate) struct Machine {
     storage: Storage,
     machine: StateMachine,
@@ -38,7 +38,7 @@ impl Machine {
         Machine { machine: StateMachine::open(storage.clone()).unwrap(), storage, index: 0 }
     }
 
-    /// `None` for what the state machine has no part in.
+    /// Executes a request. Returns `None` if the state machine does not handle it.
     pub(crate) fn answer(&mut self, request: Request) -> Option<Lines> {
         Some(match self.ask(request)? {
             Ok(lines) => lines,
@@ -55,7 +55,7 @@ impl Machine {
             Request::Compact(CompactionRequest { revision, physical }) => {
                 Operation::Compact(CompactionRequest { revision, physical })
             }
-            // Who proposes chooses the id and raises the time.
+            // The proposer assigns the ID and enforces the minimum TTL.
             Request::Grant(LeaseGrantRequest { id: 0, .. }) => return None,
             Request::Grant(grant) => Operation::LeaseGrant(grant),
             Request::Alarm(alarm) => Operation::Alarm(alarm),
@@ -121,7 +121,7 @@ impl Machine {
             }
             Reply::Alarm(alarms) => frame.alarm(&alarms),
             reply @ (Reply::Members { .. } | Reply::TokenGiven { .. }) => {
-                panic!("{reply:?} was not asked for")
+                panic!("unexpected reply {reply:?}")
             }
         })
     }
@@ -134,7 +134,7 @@ impl Machine {
         ResponseHeader { revision: self.machine.revision().get(), ..ResponseHeader::default() }
     }
 
-    /// As for a lease that was granted just now: time is the leader's.
+    /// Reports the full TTL, because only the leader tracks the remaining time.
     fn time_to_live(&self, ask: &LeaseTimeToLiveRequest) -> Lines {
         let view = self.view();
         let id = LeaseId::from_wire(ask.id);

@@ -1,4 +1,4 @@
-//! What an observer of an election is told.
+//! Client for the election `Observe` stream.
 
 use base::proto::v3electionpb::{LeaderRequest, LeaderResponse, election_client::ElectionClient};
 use tokio::sync::mpsc;
@@ -6,7 +6,8 @@ use tonic::Status;
 
 use super::auth::Connection;
 
-/// The leaders of an election. A server may say nothing at all until there is the first.
+/// Streams an election's leaders. Runs in a task, because a server may not send even the headers
+/// before there is a leader.
 pub(crate) fn observe(
     mut client: ElectionClient<Connection>,
     request: LeaderRequest,

@@ -1,4 +1,4 @@
-//! From the numbers of a case to those of the server.
+//! Translates a case's revisions and lease IDs into the server's.
 
 use base::proto::etcdserverpb::{
     Compare, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion,
@@ -50,7 +50,7 @@ pub(crate) fn in_numbers_of_the_server(mut request: Request, frame: Frame) -> Re
     request
 }
 
-/// 0 and negative numbers name no revision.
+/// Offsets a revision. 0 and negative values are special and stay unchanged.
 fn shift(revision: &mut i64, frame: Frame) {
     if *revision > 0 {
         *revision = revision.saturating_add(frame.base);
@@ -59,7 +59,7 @@ fn shift(revision: &mut i64, frame: Frame) {
 
 fn choose(id: &mut i64, frame: Frame) {
     if *id == CHOSEN {
-        *id = frame.chosen.expect("a script names the chosen lease after it was chosen");
+        *id = frame.chosen.expect("`chosen` used before a lease ID was assigned");
     }
 }
 

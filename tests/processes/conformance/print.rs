@@ -1,4 +1,4 @@
-//! Requests as lines of a script: the reverse of the parser.
+//! Formats requests as script lines; the inverse of the parser.
 
 use std::fmt::Display;
 
@@ -15,7 +15,7 @@ use super::{
     txn,
 };
 
-/// The request as it stands in a script, the `>` before each line included.
+/// Returns the script lines of a request, each with its `>` prefix.
 pub(crate) fn lines(request: &Request) -> Vec<String> {
     let first = Line::from(request).0;
     let mut lines = vec![format!("> {first}")];
@@ -25,7 +25,7 @@ pub(crate) fn lines(request: &Request) -> Vec<String> {
     lines
 }
 
-/// A line that grows word by word.
+/// Builder for one script line.
 struct Line(String);
 
 impl Line {
@@ -38,7 +38,7 @@ impl Line {
         self
     }
 
-    /// Bytes that must not be taken for an option.
+    /// Appends a value, quoted if it could be parsed as an option.
     fn bytes(self, bytes: &[u8]) -> Line {
         let word = word(bytes);
         if OPTIONS.contains(&word.as_str()) {
@@ -63,7 +63,7 @@ impl Line {
         if id == 0 { self } else { self.plain(format!("lease={}", lease_id(id))) }
     }
 
-    /// A value of an enum: by name if it has one.
+    /// Appends an enum option, by name if the value has one.
     fn named(self, option: &str, value: i32, names: &[&str]) -> Line {
         if value == 0 {
             return self;
@@ -198,7 +198,7 @@ fn lease_id(id: i64) -> String {
     if id == CHOSEN { "chosen".to_owned() } else { id.to_string() }
 }
 
-/// The parts of a transaction, indented by their depth.
+/// Appends a transaction's compares and operations, indented by `depth`.
 fn nested(txn: &TxnRequest, depth: usize, lines: &mut Vec<String>) {
     let indent = " ".repeat(1 + 2 * depth);
     lines.extend(txn.compare.iter().map(|it| format!(">{indent}if {}", compare(it))));

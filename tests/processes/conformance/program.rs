@@ -1,9 +1,10 @@
-//! Random programs: requests that two servers must answer alike, whatever their clocks say and
-//! however their tasks take turns.
+//! Random programs: request sequences whose responses do not depend on timing or scheduling, so
+//! that two servers must agree on them.
 //!
-//! Few keys, values and leases, so that requests meet; and sometimes wrong ones. Remaining time
-//! differs by little, so leases live for very different times. Nobody waits for a lock: each
-//! lease has its own. There are no more than twelve keys, which etcd sorts stably.
+//! The sets of keys, values and leases are small so that requests collide, and some requests are
+//! invalid. TTLs are far apart because remaining times differ slightly between servers. Locks are
+//! never contended: each lease has its own. There are at most 12 keys, up to which etcd's sort is
+//! stable.
 
 use base::proto::{
     etcdserverpb::{
@@ -22,21 +23,21 @@ use super::{
 };
 
 const KEYS: [&[u8]; 7] = [b"a", b"a\0", b"ab", b"b", b"c", b"\0", b"\xff"];
-/// Besides a key, the end of everything, and none.
+/// Range ends other than a key, `\0` and the empty end.
 const ENDS: [&[u8]; 4] = [b"b/", b"z", b"a\xff", b"\xff\xff"];
 const VALUES: [&[u8]; 5] = [b"", b"1", b"2", b"x y", b"\0"];
-/// Leases that may be granted, with their times to live in thousands of seconds.
+/// Lease IDs that may be granted, with their TTLs in thousands of seconds.
 const LEASES: [(i64, i64); 4] = [(7, 10), (8, 30), (-9, 60), (1 << 40, 90)];
 /// Never granted.
 const NO_LEASE: i64 = 404;
 const CHOSEN_TTL: i64 = 120_000;
 const STREAMS: [&str; 2] = ["main", "other"];
 
-/// What is asked, one after the other.
+/// A sequence of requests generated from a seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Program {
     pub seed: u64,
-    /// Runs on servers that have never been written to, and ends with the hashes of all revisions.
+    /// Requires empty servers, and ends with `HashKV` of every revision.
     pub fresh: bool,
     pub requests: Vec<Request>,
 }
@@ -59,18 +60,18 @@ impl Program {
     }
 }
 
-/// To start servers takes as long as many programs.
+/// Only 1 in this many programs is fresh, because starting servers is slow.
 const FRESH_EVERY: u64 = 50;
 
-/// Draws requests, and knows roughly where they have led.
+/// Generates random requests, and tracks the approximate server state.
 pub(super) struct Random {
     dice: StdRng,
     fresh: bool,
-    /// At most what the revision is, or a little more.
+    /// An estimate of the current revision, possibly slightly high.
     revision: i64,
     has_chosen: bool,
     open: Vec<&'static str>,
-    /// How often each kind of request comes.
+    /// Relative frequencies of KV, lease, watch and lock requests.
     weights: [u32; 4],
 }
 
@@ -92,7 +93,7 @@ impl Random {
     }
 
     pub(super) fn one<T: Clone>(&mut self, of: &[T]) -> T {
-        of.choose(&mut self.dice).expect("there are some").clone()
+        of.choose(&mut self.dice).expect("choices are not empty").clone()
     }
 
     fn note(&mut self, request: &Request) {
@@ -134,7 +135,7 @@ impl Random {
             92..96 if self.fresh => Request::HashKv(self.revision()),
             _ => Request::Compact(CompactionRequest {
                 revision: self.revision(),
-                // What a compaction hashes must be done where hashes are asked for.
+                // Hashes are comparable only after physical compaction.
                 physical: self.fresh || self.chance(50),
             }),
         }
@@ -148,7 +149,7 @@ impl Random {
         Bytes::from_static(self.one(&VALUES))
     }
 
-    /// None, a key, everything behind, or something else.
+    /// Returns a range end: empty, a key, `\0` (unbounded), or one of `ENDS`.
     pub(super) fn end(&mut self) -> Bytes {
         match self.dice.random_range(0..10) {
             0..4 => Bytes::new(),
@@ -158,7 +159,7 @@ impl Random {
         }
     }
 
-    /// Mostly one that is there to be read.
+    /// Returns a revision, usually an existing one.
     pub(super) fn revision(&mut self) -> i64 {
         let now = self.revision;
         match self.dice.random_range(0..100) {
@@ -172,7 +173,7 @@ impl Random {
         }
     }
 
-    /// 0 mostly.
+    /// Returns a revision in `percent` percent of calls, otherwise 0.
     fn revision_option(&mut self, percent: u32) -> i64 {
         if self.chance(percent) { self.revision() } else { 0 }
     }
@@ -220,7 +221,7 @@ impl Random {
             limit: if self.chance(70) { 0 } else { self.one(&[1, 2, 3, 100, -1, i64::MAX]) },
             revision: self.revision_option(40),
             sort_order: odd(self, 1..=2),
-            // With any other target etcd leaves out the leases of keys without values.
+            // With any other target, etcd omits leases from keys-only results.
             sort_target: if keys_only { SortTarget::Value as i32 } else { odd(self, 1..=4) },
             serializable: self.chance(20),
             keys_only,
@@ -232,8 +233,8 @@ impl Random {
         }
     }
 
-    /// Without a target where there is no order: then etcd sorts each part by itself, and goes on
-    /// behind whatever key came last.
+    /// Clears the sort target if there is no sort order. Otherwise etcd sorts each chunk separately
+    /// and resumes after whichever key came last.
     fn range_stream(&mut self) -> RangeRequest {
         let range = self.range();
         let unordered = range.sort_order == 0 && range.sort_target < 5;
@@ -262,7 +263,8 @@ impl Random {
         if self.chance(4) {
             return LeaseGrantRequest { ttl: 9_000_000_001, id };
         }
-        // Hashes speak of leases, so that none must be chosen by chance; and one is enough.
+        // Hashes cover lease IDs, so fresh programs cannot use a server-assigned ID. Others need
+        // only one.
         if self.chance(15) && !self.has_chosen && !self.fresh {
             return LeaseGrantRequest { ttl: CHOSEN_TTL, id: 0 };
         }
@@ -309,7 +311,7 @@ impl Random {
         }
     }
 
-    /// Locks and elections, each of which has one lease that asks for it.
+    /// Generates a lock or election request. Each lock and election is used by a single lease.
     fn lock_request(&mut self) -> Request {
         let (id, thousands) = self.one(&LEASES[..2]);
         let lease = if self.chance(5) { NO_LEASE } else { id };

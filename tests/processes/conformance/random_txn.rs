@@ -1,4 +1,4 @@
-//! Random transactions, without those that etcd takes and ours refuses.
+//! Generates random transactions, excluding those that etcd accepts but Orrery rejects.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::program::Random;
 
-/// More compares than a transaction may have.
+/// One more than the default `--max-txn-ops`.
 const TOO_MANY: usize = 129;
 
 pub(super) fn txn(random: &mut Random) -> TxnRequest {
@@ -49,7 +49,7 @@ fn compare(random: &mut Random) -> Compare {
     if random.pick(0..=99) == 0 {
         return Compare::default();
     }
-    let number = i64::try_from(random.pick(0..=4)).expect("it is small") - 1;
+    let number = i64::try_from(random.pick(0..=4)).expect("at most 4") - 1;
     let (target, target_union) = match random.pick(0..=4) {
         0 => (0, TargetUnion::Version(number)),
         1 => (1, TargetUnion::CreateRevision(random.revision())),
@@ -76,7 +76,7 @@ fn compare(random: &mut Random) -> Compare {
     }
 }
 
-/// Keys that some operations put, and ranges that they delete.
+/// The keys put and the ranges deleted by a list of operations.
 #[derive(Default)]
 struct Changes {
     puts: BTreeSet<Bytes>,
@@ -90,13 +90,13 @@ impl Changes {
     }
 }
 
-/// Whether etcd, which refuses to put a key and delete it at once, may fail to see that this branch
-/// does: by a deletion from a key on, or by a put that is nested before a nested deletion.
+/// Returns true if the branch both puts and deletes a key in a way that etcd's duplicate check may
+/// miss: an unbounded delete, or a nested put before a nested delete.
 fn is_overlooked(branch: &[RequestOp]) -> bool {
     changes(branch).is_none()
 }
 
-/// `None` for what etcd may overlook.
+/// Collects the branch's changes. Returns `None` if they have a conflict that etcd may miss.
 fn changes(branch: &[RequestOp]) -> Option<Changes> {
     let mut all = Changes::default();
     for operation in branch {

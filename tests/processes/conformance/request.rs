@@ -1,4 +1,4 @@
-//! Requests as they stand in a script.
+//! Parser for the requests in a script.
 
 use std::str::FromStr;
 
@@ -18,10 +18,10 @@ use super::{
     txn,
 };
 
-/// Stands for the lease id that the server has chosen in this case.
+/// Placeholder for the lease ID that the server assigned in this case.
 pub(crate) const CHOSEN: i64 = i64::MIN + 77;
 
-/// What a script does. Revisions count from the beginning of the case.
+/// A script command. Revisions are relative to the start of the case.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Request {
     Put(PutRequest),
@@ -84,18 +84,18 @@ pub(crate) enum Request {
     Finish(String),
     Pending(String),
     Sleep(u64),
-    /// About users, roles and tokens: its words.
+    /// An auth command, as its unparsed words.
     Auth(Vec<String>),
 }
 
-/// The lines of a request, without the `>` before each.
+/// Parses the lines of a request, without their `>` prefixes.
 pub(crate) fn parse(lines: &[&str]) -> Result<Request, String> {
-    let (first, more) = lines.split_first().ok_or("nothing is asked")?;
+    let (first, more) = lines.split_first().ok_or("empty request")?;
     if first.trim() == "txn" {
         return Ok(Request::Txn(txn::parse(more)?));
     }
     if !more.is_empty() {
-        return Err("only a transaction has more lines".to_owned());
+        return Err("only a transaction can span lines".to_owned());
     }
     let mut words = tokens::split(first)?;
     if words.first().is_some_and(|name| auth::NAMES.iter().any(|known| name.text == known)) {
@@ -109,7 +109,7 @@ pub(crate) fn parse(lines: &[&str]) -> Result<Request, String> {
     Ok(request)
 }
 
-/// A request or operation by its name.
+/// Parses the arguments of the request called `name`.
 fn read(name: &str, arguments: &mut Arguments) -> Result<Request, String> {
     let stream = |arguments: &mut Arguments| {
         arguments.text("stream").map(|name| name.unwrap_or_else(|| "main".to_owned()))
@@ -163,7 +163,7 @@ fn read(name: &str, arguments: &mut Arguments) -> Result<Request, String> {
                 rev: arguments.number()?,
                 lease: arguments.lease_option()?,
             },
-            keep: arguments.text("as_leader")?.ok_or("a leader key is forged as somebody")?,
+            keep: arguments.text("as_leader")?.ok_or("forge requires as_leader")?,
         },
         "proclaim" => {
             Request::Proclaim { leader: arguments.name()?, value: arguments.optional_bytes() }
@@ -174,7 +174,7 @@ fn read(name: &str, arguments: &mut Arguments) -> Result<Request, String> {
         "finish" => Request::Finish(arguments.name()?),
         "pending" => Request::Pending(arguments.name()?),
         "sleep" => Request::Sleep(arguments.number()?),
-        other => return Err(format!("there is no request {other:?}")),
+        other => return Err(format!("unknown request {other:?}")),
     })
 }
 
@@ -246,13 +246,13 @@ fn watch(arguments: &mut Arguments) -> Result<WatchCreateRequest, String> {
     })
 }
 
-/// What follows the name of a request: values, then options.
+/// A request's arguments: positional values, then options.
 pub(crate) struct Arguments {
     values: std::vec::IntoIter<Bytes>,
     options: Vec<(String, Option<String>)>,
 }
 
-/// Words that are options where they stand bare.
+/// Words that are parsed as options unless quoted.
 pub(crate) const OPTIONS: [&str; 30] = [
     "action",
     "as",
@@ -305,9 +305,9 @@ impl Arguments {
 
     pub(crate) fn end(mut self) -> Result<(), String> {
         if let Some(value) = self.values.next() {
-            return Err(format!("{} is one value too many", tokens::word(&value)));
+            return Err(format!("unexpected value {}", tokens::word(&value)));
         }
-        self.options.first().map_or(Ok(()), |(name, _)| Err(format!("{name} has no place here")))
+        self.options.first().map_or(Ok(()), |(name, _)| Err(format!("unexpected option {name}")))
     }
 
     pub(crate) fn bytes(&mut self) -> Result<Bytes, String> {
@@ -324,7 +324,7 @@ impl Arguments {
 
     pub(crate) fn number<T: FromStr>(&mut self) -> Result<T, String> {
         let name = self.name()?;
-        name.parse().map_err(|_| format!("{name:?} is no number that fits"))
+        name.parse().map_err(|_| format!("invalid number {name:?}"))
     }
 
     fn lease(&mut self) -> Result<i64, String> {
@@ -346,16 +346,16 @@ impl Arguments {
     }
 
     fn option<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, String> {
-        let parse = |text: String| text.parse().map_err(|_| format!("{name}={text} is no number"));
+        let parse = |text: String| text.parse().map_err(|_| format!("invalid {name}={text}"));
         self.text(name)?.map(parse).transpose()
     }
 
-    /// A value of an enum, by name or number; its first where nothing is said.
+    /// Parses an enum option by name or number. Defaults to 0.
     fn named(&mut self, option: &str, names: &[&str]) -> Result<i32, String> {
         let Some(text) = self.text(option)? else { return Ok(0) };
         match names.iter().position(|name| *name == text) {
             Some(at) => Ok(i32::try_from(at).expect("enums are short")),
-            None => text.parse().map_err(|_| format!("{option}={text} is none of {names:?}")),
+            None => text.parse().map_err(|_| format!("{option}={text}: expected {names:?}")),
         }
     }
 }
@@ -363,6 +363,6 @@ impl Arguments {
 pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
     match text {
         "chosen" => Ok(CHOSEN),
-        number => number.parse().map_err(|_| format!("{number:?} is no lease")),
+        number => number.parse().map_err(|_| format!("invalid lease ID {number:?}")),
     }
 }

@@ -1,4 +1,4 @@
-//! Answers as they stand in a script.
+//! Formats responses as script lines.
 
 use base::proto::{
     etcdserverpb::{
@@ -15,18 +15,18 @@ use tonic::Status;
 
 use super::tokens::word;
 
-/// Seconds that a lease may have lived longer than its case has run: members are stopped and
-/// started meanwhile. No script tells leases apart by so little.
+/// Tolerance in seconds for a lease's age beyond the case's run time, since members may restart
+/// meanwhile. No script distinguishes leases by so little.
 const LIVED_MAX: i64 = 5;
 
-/// How numbers of the server are printed in a case.
+/// Formats responses, translating server revisions and lease IDs into the case's.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Frame {
-    /// What is added to a revision of the case to get one of the server.
+    /// Offset from the case's revisions to the server's.
     pub base: i64,
-    /// The lease that the server chose, if it did.
+    /// The server-assigned lease ID, if any.
     pub chosen: Option<i64>,
-    /// Seconds for which the case has run: on a busy machine a password alone may take some.
+    /// Seconds since the case started. On a busy machine, password hashing alone can take several.
     pub ran: i64,
 }
 
@@ -107,7 +107,7 @@ impl Frame {
             if let Some(header) = header
                 && (header.cluster_id, header.member_id, header.raft_term) != (0, 0, 0)
             {
-                lines.push(format!("  an inner header of more than a revision: {header:?}"));
+                lines.push(format!("  unexpected fields in nested header: {header:?}"));
             }
             lines.push(format!("  {name}"));
             lines.extend(inner.iter().map(|line| format!("    {line}")));
@@ -130,7 +130,7 @@ impl Frame {
         lines
     }
 
-    /// etcd lists alarms in no order.
+    /// Sorts the alarms, because etcd lists them in arbitrary order.
     pub(crate) fn alarm(self, alarms: &AlarmResponse) -> Lines {
         let line = |AlarmMember { member_id, alarm }: &AlarmMember| {
             let kind = AlarmType::try_from(*alarm).map(|kind| kind.as_str_name().to_lowercase());
@@ -174,7 +174,7 @@ impl Frame {
         lines
     }
 
-    /// A response of a watch that is not made of events.
+    /// Formats a watch response without events.
     pub(crate) fn control(self, response: &WatchResponse) -> Lines {
         let id = response.watch_id;
         let mut lines = Lines::new();
@@ -223,7 +223,7 @@ impl Frame {
         lines
     }
 
-    /// Ends with the lease in hexadecimal digits, which is no news.
+    /// Formats a lock or election key, masking a server-assigned lease ID in its hex suffix.
     fn owned_key(self, key: &[u8]) -> String {
         let hex = self.chosen.map(|id| format!("{id:x}")).unwrap_or_default();
         match std::str::from_utf8(key).ok().and_then(|key| key.strip_suffix(&hex)) {

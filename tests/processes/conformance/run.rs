@@ -1,4 +1,4 @@
-//! Running scripts against a target and comparing the answers.
+//! Runs scripts against a target and compares the responses.
 
 use std::{env, fs, path::PathBuf};
 
@@ -10,18 +10,18 @@ use super::{
     server::Server,
 };
 
-/// What came of some scripts on one target.
+/// The results of running scripts on one target.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub cases: usize,
     pub exchanges: usize,
-    /// Cases that the target has no part in, or is too old for.
+    /// Cases that do not apply to the target, or need a newer version.
     pub skipped: usize,
     pub differences: Vec<String>,
 }
 
 impl Outcome {
-    /// Says what was done, and fails if anything was answered otherwise.
+    /// Prints a summary, and panics if any response differed.
     #[track_caller]
     pub(crate) fn check(&self, target: &str) {
         let Outcome { cases, exchanges, skipped, differences } = self;
@@ -46,7 +46,7 @@ impl Outcome {
         self.exchanges += 1;
         if *answer != exchange.answer {
             self.differences.push(format!(
-                "{}:{} ({})\n{}\nexpected:\n  {}\nanswered:\n  {}\n",
+                "{}:{} ({})\n{}\nexpected:\n  {}\nactual:\n  {}\n",
                 script.name,
                 exchange.line,
                 case.title,
@@ -58,7 +58,7 @@ impl Outcome {
     }
 }
 
-/// All scripts; `ORRERY_CONFORMANCE=put,txn` names some.
+/// Loads all scripts, or those selected with, for example, `ORRERY_CONFORMANCE=put,txn`.
 pub(crate) fn scripts() -> Vec<Script> {
     let only = env::var("ORRERY_CONFORMANCE").unwrap_or_default();
     let wanted = |path: &PathBuf| {
@@ -73,11 +73,11 @@ pub(crate) fn scripts() -> Vec<Script> {
 }
 
 pub(crate) fn folder() -> PathBuf {
-    // Asked when it runs: a build that is kept may come from another checkout, gone since.
+    // Read at run time: a cached build may come from a checkout that no longer exists.
     PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default()).join("tests/conformance")
 }
 
-/// Each case on a state machine of its own.
+/// Runs each case on a new state machine.
 pub(crate) fn on_state_machines(scripts: &[Script]) -> Outcome {
     let mut outcome = Outcome::default();
     for script in scripts {
@@ -103,20 +103,20 @@ pub(crate) fn on_state_machines(scripts: &[Script]) -> Outcome {
     outcome
 }
 
-/// What happens between the exchanges of a case.
+/// A hook that runs before each exchange of a case.
 pub(crate) trait Between {
     async fn exchange(&mut self, server: &mut Server, case: &[&Exchange], next: usize);
 }
 
-/// Nothing happens.
+/// A hook that injects no faults.
 pub(crate) struct Peace;
 
 impl Between for Peace {
     async fn exchange(&mut self, _: &mut Server, _: &[&Exchange], _: usize) {}
 }
 
-/// The cases of one kind, one after the other on one server: those that need a fresh store, of
-/// which there may be one only, or the others. Answers are handed to `told`.
+/// Runs one case on `server` and passes each response to `sink`. Returns false if the case does not
+/// apply. A case that needs a fresh store must be the only one on its server.
 pub(crate) async fn on_server(
     server: &mut Server,
     script: &Script,
@@ -129,7 +129,7 @@ pub(crate) async fn on_server(
         return false;
     }
     if case.fresh {
-        assert_eq!(server.frame.base, 0, "{}: {} needs a store", script.name, case.title);
+        assert_eq!(server.frame.base, 0, "{}: {} needs a fresh store", script.name, case.title);
     } else {
         server.begin_case().await;
     }
@@ -143,7 +143,7 @@ pub(crate) async fn on_server(
 }
 
 impl Outcome {
-    /// Runs one case and compares.
+    /// Runs one case and records any differences.
     pub(crate) async fn run(
         &mut self,
         server: &mut Server,

@@ -1,11 +1,11 @@
-//! Scripts as files: cases, their exchanges, and the prose between them, which is kept when answers
-//! are recorded.
+//! The script file format: cases, their exchanges, and prose, which is preserved when responses are
+//! recorded.
 
 use std::{fs, path::Path};
 
 use super::request::{self, Request};
 
-/// A file, block by block.
+/// A script file, as a sequence of blocks.
 pub(crate) struct Script {
     pub name: String,
     pub blocks: Vec<Block>,
@@ -17,23 +17,23 @@ pub(crate) enum Block {
     Prose(Vec<String>),
 }
 
-/// The head of a case; the exchanges of the blocks that follow are its own.
+/// A case header. The exchanges that follow it belong to the case.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Case {
     pub title: String,
-    /// Oldest etcd that answers so, as minor version of 3.
+    /// Minimum etcd version with this behaviour, as the `x` of 3.x.
     pub since: Option<u32>,
     /// Needs a store that has never been written.
     pub fresh: bool,
-    /// Decided before the state machine.
+    /// Depends on logic in front of the state machine.
     pub edge: bool,
-    /// An etcd answers otherwise.
+    /// Orrery only: etcd responds differently.
     pub ours: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Exchange {
-    /// Where it stands in the file, from 1.
+    /// 1-based line number in the file.
     pub line: usize,
     pub text: Vec<String>,
     pub request: Request,
@@ -67,14 +67,14 @@ impl Script {
         Ok(Script { name, blocks })
     }
 
-    /// The cases with their exchanges.
+    /// Returns the cases with their exchanges.
     pub(crate) fn cases(&self) -> Vec<(&Case, Vec<&Exchange>)> {
         let mut cases: Vec<(&Case, Vec<&Exchange>)> = Vec::new();
         for block in &self.blocks {
             match block {
                 Block::Case(case) => cases.push((case, Vec::new())),
                 Block::Exchanges(exchanges) => {
-                    let (_, of_case) = cases.last_mut().expect("a case before its exchanges");
+                    let (_, of_case) = cases.last_mut().expect("exchange outside a case");
                     of_case.extend(exchanges);
                 }
                 Block::Prose(_) => (),
@@ -83,8 +83,8 @@ impl Script {
         cases
     }
 
-    /// The file again, with other answers: one for each exchange, in order. An exchange without one
-    /// keeps what it has.
+    /// Renders the file with the given responses, keyed by the exchange's line number. Other
+    /// exchanges are unchanged.
     pub(crate) fn with_answers(&self, answers: &[(usize, Vec<String>)]) -> String {
         let mut text = String::new();
         for (number, block) in self.blocks.iter().enumerate() {
@@ -136,7 +136,7 @@ fn case(block: &[&str]) -> Result<Case, String> {
             "ours" => case.ours = true,
             other => {
                 let minor = other.strip_prefix("since 3.").and_then(|minor| minor.parse().ok());
-                case.since = Some(minor.ok_or_else(|| format!("{other:?} is no condition"))?);
+                case.since = Some(minor.ok_or_else(|| format!("unknown condition {other:?}"))?);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! A server as a target: one connection, and per case its streams and what goes on aside.
+//! Runs script requests against a server over one connection, with per-case streams and background
+//! calls.
 
 use std::{
     collections::BTreeMap,
@@ -35,32 +36,32 @@ use super::{
     watch_stream::{WatchStream, ended},
 };
 
-/// Longer than anything that is meant to come takes to come.
+/// Timeout for an expected response.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Where nothing is meant to come, it is waited for so long.
+/// Time to wait when checking that nothing arrives.
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// Seconds that a lease may have lived for in a random program.
+/// Maximum age of a lease in a random program, in seconds.
 pub(crate) const MOST_ELAPSED: i64 = 300;
 
-/// The stream of an election's leaders, as scripts name it.
+/// The name of the election `Observe` stream in scripts.
 const OBSERVE: &str = "observe";
 
-/// One endpoint.
+/// A client session with one endpoint.
 pub(crate) struct Server {
     channel: Connection,
     token: Token,
-    /// By user.
+    /// Auth tokens by user name.
     tokens: BTreeMap<String, String>,
-    /// Every header must name these.
+    /// The IDs expected in every response header.
     cluster_id: u64,
     member_id: u64,
-    /// Minor version of 3 that it says it is.
+    /// The `x` of the reported version 3.x.
     pub(crate) minor: u32,
     pub(crate) is_etcd: bool,
     pub(crate) frame: Frame,
-    /// When the case did.
+    /// Start time of the current case.
     began: Instant,
     streams: BTreeMap<String, WatchStream>,
     keep_alive: Option<KeepAlive>,
@@ -69,19 +70,19 @@ pub(crate) struct Server {
     leaders: BTreeMap<String, LeaderKey>,
 }
 
-/// Where keep-alives go, and where their answers come from.
+/// Both halves of a keep-alive stream.
 type KeepAlive = (mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveResponse>);
 
-/// The answer of a lock or campaign, with the leader key if it has one.
+/// The response to a lock or campaign, with the leader key for a campaign.
 type Held = (Lines, Option<LeaderKey>);
 
 impl Server {
     pub(crate) async fn connect(endpoint: &str) -> Server {
-        let endpoint = Channel::from_shared(endpoint.to_owned()).expect("it is a URL");
+        let endpoint = Channel::from_shared(endpoint.to_owned()).expect("valid URL");
         let token = Token::default();
         let channel = InterceptedService::new(endpoint.connect_lazy(), token.clone());
         let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await;
-        let status = status.expect("a server that is ready tells its status").into_inner();
+        let status = status.expect("status request failed").into_inner();
         let header = status.header.expect("a status has a header");
         let minor = status.version.split('.').nth(1).and_then(|minor| minor.parse().ok());
         Server {
@@ -102,21 +103,21 @@ impl Server {
         }
     }
 
-    /// Removes all keys, leases and streams; revisions count from here.
+    /// Removes all keys, leases and streams, and rebases revisions for a new case.
     pub(crate) async fn begin_case(&mut self) {
         self.streams.clear();
         self.keep_alive = None;
         self.observed = None;
         if !self.aside.is_empty() {
             std::mem::take(&mut self.aside).into_values().for_each(|aside| aside.abort());
-            // A lock or campaign that is given up may still remove its key.
+            // A cancelled lock or campaign may still be deleting its key.
             sleep(SILENCE).await;
         }
         self.leaders.clear();
         self.deactivate_alarms().await;
         let leases = self.lease().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
         for lease in leases.leases {
-            // It may have run out by itself meanwhile.
+            // The lease may have expired in the meantime.
             let _ = self.lease().lease_revoke(LeaseRevokeRequest { id: lease.id }).await;
         }
         let (key, range_end) = (vec![0].into(), vec![0].into());
@@ -127,7 +128,7 @@ impl Server {
         self.began = Instant::now();
     }
 
-    /// No server's own member has any: a script makes up the members that it is about.
+    /// Clears all alarms. Scripts raise them only for fictitious member IDs.
     async fn deactivate_alarms(&self) {
         let mut client = MaintenanceClient::new(self.channel.clone());
         let active = client.alarm(AlarmRequest::default()).await.unwrap().into_inner();
@@ -152,13 +153,13 @@ impl Server {
 
     pub(crate) async fn answer(&mut self, request: Request) -> Lines {
         let answer = timeout(PATIENCE, self.ask(request)).await;
-        match answer.unwrap_or(Ok(vec![format!("no answer for {PATIENCE:?}")])) {
+        match answer.unwrap_or(Ok(vec![format!("timed out after {PATIENCE:?}")])) {
             Ok(lines) => lines,
             Err(status) => response::error(&status),
         }
     }
 
-    /// What has come on a stream, once nothing more is under way, as requests that wait for it.
+    /// Waits until a stream is quiet, and returns everything it received as script exchanges.
     pub(crate) async fn settle(&mut self, name: &str) -> Vec<(Request, Lines)> {
         let frame = self.frame;
         let stream = self.stream(name);
@@ -169,10 +170,10 @@ impl Server {
         }
         let count = stream.events.len();
         if count > 0 {
-            let events = stream.take(count, frame).await.expect("they are at hand");
+            let events = stream.take(count, frame).await.expect("events are buffered");
             heard.push((Request::Events { stream: name(), count }, events));
         }
-        // Watchers that a compaction cancels have no order among each other.
+        // A compaction cancels watchers in arbitrary order.
         stream.controls.make_contiguous().sort_by_key(|control| control.watch_id);
         let controls = stream.controls.drain(..);
         heard.extend(
@@ -181,8 +182,7 @@ impl Server {
         heard
     }
 
-    /// What comes of a request for progress on a stream that has settled: the next response, or
-    /// nothing.
+    /// Returns the result of a progress request on a quiet stream: the next response, or none.
     pub(crate) async fn progress(&mut self, name: &str) -> (Request, Lines) {
         let frame = self.frame;
         let stream = name.to_owned();
@@ -193,12 +193,12 @@ impl Server {
         }
     }
 
-    /// The streams that are open.
+    /// Returns the names of the open streams.
     pub(crate) fn streams(&self) -> Vec<String> {
         self.streams.keys().cloned().collect()
     }
 
-    /// What is asked is in the server's own numbers.
+    /// Sends `request`, which must already use the server's revisions and lease IDs.
     async fn ask(&mut self, request: Request) -> Result<Lines, Status> {
         let frame = self.frame;
         Ok(match request {
@@ -262,7 +262,7 @@ impl Server {
         let mut whole = RangeResponse::default();
         while let Some(part) = parts.message().await? {
             let part = part.range_response.unwrap_or_default();
-            assert!(whole.header.is_none(), "a part follows the one with the header");
+            assert!(whole.header.is_none(), "chunk after the final one");
             whole.kvs.extend(part.kvs);
             (whole.header, whole.more, whole.count) = (part.header, part.more, part.count);
         }
@@ -302,8 +302,8 @@ impl Server {
         })
     }
 
-    /// `as NAME` asks in the name of whoever has come in under it, `as ""` of nobody, and in any
-    /// other name with a token of that text. Streams are opened anew.
+    /// Executes an auth command. `as NAME` switches to that user's token, `as ""` to no token, and
+    /// any other name is used as a literal token. Switching closes all streams.
     async fn ask_auth(&mut self, words: &[String]) -> Result<Lines, Status> {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         if let ["as", name] = words[..] {
@@ -323,7 +323,7 @@ impl Server {
         })
     }
 
-    /// All keep-alives of a case go over one stream, until it ends with an error.
+    /// Sends a keep-alive. A case reuses one stream until it fails.
     async fn keep_alive(&mut self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let request = LeaseKeepAliveRequest { id };
         let (requests, mut answers) = match self.keep_alive.take() {
@@ -333,7 +333,7 @@ impl Server {
             }
             None => {
                 let (requests, sent) = mpsc::channel(1);
-                requests.send(request).await.expect("the other end is here");
+                requests.send(request).await.expect("receiver is alive");
                 let sent = ReceiverStream::new(sent);
                 (requests, self.lease().lease_keep_alive(sent).await?.into_inner())
             }
@@ -373,7 +373,7 @@ impl Server {
                 Lines::new()
             }
             Request::Next { stream } if stream == OBSERVE => {
-                let observed = self.observed.as_mut().expect("a script observes first");
+                let observed = self.observed.as_mut().expect("no observe stream");
                 let leader = observed.recv().await.unwrap_or_else(|| Err(ended()))?;
                 frame.leader(&leader)
             }
@@ -393,7 +393,7 @@ impl Server {
                     (Ok(Ok(())), None, None) => vec!["an empty response".to_owned()],
                 }
             }
-            _ => unreachable!("the caller has sorted requests"),
+            _ => unreachable!("not a watch request"),
         };
         Ok(lines)
     }
@@ -453,18 +453,18 @@ impl Server {
                 Lines::new()
             }
             Request::Finish(name) => {
-                let aside = self.aside.remove(&name).expect("a script begins what it finishes");
-                let (lines, leader) = aside.await.expect("it does not panic")?;
+                let aside = self.aside.remove(&name).expect("unknown background call");
+                let (lines, leader) = aside.await.expect("background call panicked")?;
                 self.leaders.extend(leader.map(|leader| (name, leader)));
                 lines
             }
             Request::Pending(name) => {
                 sleep(SILENCE).await;
-                let aside = self.aside.get(&name).expect("a script begins what is pending");
+                let aside = self.aside.get(&name).expect("unknown background call");
                 let state = if aside.is_finished() { "has its answer" } else { "under way" };
                 vec![state.to_owned()]
             }
-            _ => unreachable!("the caller has sorted requests"),
+            _ => unreachable!("not a lock or election request"),
         })
     }
 
@@ -483,12 +483,12 @@ impl Server {
         Ok(lines)
     }
 
-    /// Every header names the server that answered, and its term.
+    /// Appends an error line unless the header has this server's IDs and a non-zero term.
     fn checked(&self, header: Option<&ResponseHeader>, mut lines: Lines) -> Lines {
         if let Some(header) = header {
             let named = (header.cluster_id, header.member_id) == (self.cluster_id, self.member_id);
             if !named || header.raft_term == 0 {
-                lines.push(format!("header of somebody else: {header:?}"));
+                lines.push(format!("unexpected header: {header:?}"));
             }
         }
         lines

@@ -1,4 +1,4 @@
-//! Cutting a program down to the shortest that still shows what it shows.
+//! Shrinks a failing program to a minimal one that still fails.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use super::{
     request::{CHOSEN, Request},
 };
 
-/// Programs that are tried at most. Some take seconds.
+/// Maximum number of candidates to run. Some take seconds.
 const MOST_ATTEMPTS: usize = 400;
-/// The same for programs that need servers of their own.
+/// The lower limit for programs that need fresh servers.
 const MOST_FRESH_ATTEMPTS: usize = 60;
 
-/// Drops requests and simplifies those that stay, as long as `shows` holds; false if it does not
-/// even hold for the whole.
+/// Removes and simplifies requests while `fails` holds. Returns false if it does not hold for the
+/// original program.
 pub(crate) async fn shrink(
     mut program: Program,
     mut shows: impl AsyncFnMut(&Program) -> bool,
@@ -38,7 +38,7 @@ pub(crate) async fn shrink(
     }
 }
 
-/// First many at once, then fewer.
+/// Removes requests in chunks of decreasing size.
 async fn drop_requests(
     program: &mut Program,
     left: &mut usize,
@@ -91,7 +91,7 @@ async fn attempt(
     shows(candidate).await
 }
 
-/// Whether streams are opened and leases chosen before they are named.
+/// Returns true if every stream is opened, and the lease assigned, before its first use.
 fn is_whole(requests: &[Request]) -> bool {
     let mut open = BTreeSet::new();
     let mut chosen = false;
@@ -113,7 +113,7 @@ fn names_chosen(request: &Request) -> bool {
     format!("{request:?}").contains(&CHOSEN.to_string())
 }
 
-/// Requests that say a little less. Each of them is smaller than what it came from.
+/// Returns strictly simpler variants of `request`.
 fn simpler(request: &Request) -> Vec<Request> {
     let mut found: Vec<Request> = match request {
         Request::Put(put) => simpler_put(put).into_iter().map(Request::Put).collect(),
@@ -174,7 +174,7 @@ fn simpler_watch(watch: &WatchCreateRequest) -> Vec<WatchCreateRequest> {
     ]
 }
 
-/// One part less, or one part simpler.
+/// Returns variants with one compare or operation removed or simplified.
 fn simpler_txn(txn: &TxnRequest) -> Vec<TxnRequest> {
     let mut found = Vec::new();
     for at in 0..txn.compare.len() {

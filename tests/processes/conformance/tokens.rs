@@ -1,4 +1,4 @@
-//! Words of a script: bare, or in quotes when they hold anything unusual.
+//! Script tokenizer. Words are bare, or quoted if they contain special characters.
 
 use bytes::Bytes;
 
@@ -11,14 +11,14 @@ pub(crate) struct Word {
 }
 
 impl Word {
-    /// The word as an option: its name and what stands behind the `=`.
+    /// Splits an unquoted word into an option name and the value after `=`.
     pub(crate) fn option(&self) -> Option<(&str, Option<&str>)> {
         let text = std::str::from_utf8(&self.text).ok().filter(|_| !self.quoted)?;
         Some(text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value))))
     }
 }
 
-/// The words of a line.
+/// Splits a line into words.
 pub(crate) fn split(line: &str) -> Result<Vec<Word>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -32,7 +32,7 @@ pub(crate) fn split(line: &str) -> Result<Vec<Word>, String> {
             }
         };
         if !after.is_empty() && !after.starts_with(' ') {
-            return Err(format!("a blank is missing before {after:?}"));
+            return Err(format!("expected a space before {after:?}"));
         }
         words.push(word);
         rest = after.trim_start();
@@ -40,7 +40,7 @@ pub(crate) fn split(line: &str) -> Result<Vec<Word>, String> {
     Ok(words)
 }
 
-/// What stands before the closing quote, and what after it.
+/// Parses up to the closing quote. Returns the word and the remaining input.
 fn unquote(text: &str) -> Result<(Word, &str), String> {
     let mut bytes = Vec::new();
     let mut rest = text.char_indices();
@@ -56,15 +56,15 @@ fn unquote(text: &str) -> Result<(Word, &str), String> {
                     rest.nth(1);
                 }
                 Some(same @ ('"' | '\\')) => bytes.push(same as u8),
-                other => return Err(format!("nothing is escaped as {other:?}")),
+                other => return Err(format!("invalid escape {other:?}")),
             },
             other => bytes.extend_from_slice(other.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
-    Err("a quote is not closed".to_owned())
+    Err("unterminated quote".to_owned())
 }
 
-/// The bytes as a word that reads back as them.
+/// Formats `bytes` as a word, quoting and escaping as needed.
 pub(crate) fn word(bytes: &[u8]) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.:/-".contains(byte);
     if !bytes.is_empty() && bytes.iter().all(plain) {

@@ -1,5 +1,5 @@
-//! Transactions as they stand in a script: a line for each compare and operation, what is nested
-//! indented by two more.
+//! Parser for transactions in scripts: one line per compare or operation, with 2 more spaces of
+//! indentation per nesting level.
 
 use base::proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request as Operation,
@@ -14,13 +14,13 @@ use super::{
 pub(crate) const TARGETS: [&str; 5] = ["version", "create", "mod", "value", "lease"];
 pub(crate) const RESULTS: [&str; 4] = ["=", ">", "<", "!="];
 
-/// The lines below `txn`.
+/// Parses the lines that follow `txn`.
 pub(crate) fn parse(lines: &[&str]) -> Result<TxnRequest, String> {
     let mut lines = Lines { lines, at: 0 };
     let txn = lines.txn(1)?;
     match lines.lines.get(lines.at) {
         None => Ok(txn),
-        Some(line) => Err(format!("{line:?} is indented wrongly")),
+        Some(line) => Err(format!("bad indentation: {line:?}")),
     }
 }
 
@@ -30,7 +30,7 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    /// What is indented at least by `depth`, with what is nested in it.
+    /// Parses the transaction at nesting level `depth`, including nested ones.
     fn txn(&mut self, depth: usize) -> Result<TxnRequest, String> {
         let mut txn = TxnRequest::default();
         while let Some(line) = self.lines.get(self.at) {
@@ -39,12 +39,12 @@ impl Lines<'_> {
                 break;
             }
             self.at += 1;
-            let (name, rest) = text.split_once(' ').ok_or_else(|| format!("{text:?} is short"))?;
+            let (name, rest) = text.split_once(' ').ok_or_else(|| format!("truncated: {text:?}"))?;
             match name {
                 "if" => txn.compare.push(compare(rest)?),
                 "then" => txn.success.push(self.operation(rest, depth)?),
                 "else" => txn.failure.push(self.operation(rest, depth)?),
-                other => return Err(format!("{other:?} is no part of a transaction")),
+                other => return Err(format!("expected if, then or else, found {other:?}")),
             }
         }
         Ok(txn)
@@ -59,7 +59,7 @@ impl Lines<'_> {
             "delete" => Some(Operation::RequestDeleteRange(request::delete(&mut arguments)?)),
             "txn" => Some(Operation::RequestTxn(self.txn(depth + 1)?)),
             "empty" => None,
-            other => return Err(format!("{other:?} is no operation")),
+            other => return Err(format!("unknown operation {other:?}")),
         };
         arguments.end()?;
         Ok(RequestOp { request })
@@ -81,7 +81,7 @@ fn compare(text: &str) -> Result<Compare, String> {
     let is_result = |word: &Word| !word.quoted && index(&RESULTS, &word.text).is_some();
     let value = if words.last().is_some_and(is_result) { None } else { words.pop() };
     let [target, key, end @ .., result] = words.as_slice() else {
-        return Err("a compare is: if TARGET KEY [END] RESULT [VALUE] [in=TARGET]".to_owned());
+        return Err("expected: if TARGET KEY [END] RESULT [VALUE] [in=TARGET]".to_owned());
     };
     let field = field.unwrap_or_else(|| target.text.clone());
     let target_union = value.map(|value| operand(&field, &value.text)).transpose()?;
@@ -92,7 +92,7 @@ fn compare(text: &str) -> Result<Compare, String> {
     let end = match end {
         [] => Bytes::new(),
         [end] => end.text.clone(),
-        _ => return Err("a compare has one key and one end at most".to_owned()),
+        _ => return Err("a compare takes one key and an optional range end".to_owned()),
     };
     Ok(Compare {
         result: match index(&RESULTS, &result.text) {
@@ -106,10 +106,10 @@ fn compare(text: &str) -> Result<Compare, String> {
     })
 }
 
-/// What is compared with, in the field of a target, which need not be the one that is compared.
+/// Builds a compare operand in `field`, which may differ from the compare's target.
 fn operand(field: &[u8], value: &Bytes) -> Result<TargetUnion, String> {
     let number = || lease_id(&String::from_utf8_lossy(value));
-    Ok(match index(&TARGETS, field).ok_or("there is no field for that operand")? {
+    Ok(match index(&TARGETS, field).ok_or("unknown operand field")? {
         0 => TargetUnion::Version(number()?),
         1 => TargetUnion::CreateRevision(number()?),
         2 => TargetUnion::ModRevision(number()?),

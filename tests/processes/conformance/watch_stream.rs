@@ -1,4 +1,4 @@
-//! A stream of watches: what comes on it, sorted into events and the rest.
+//! A watch stream client that separates events from control responses.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,14 +24,13 @@ use super::{
     response::{Frame, Lines},
 };
 
-/// A server that has something to say does so within this; etcd looks after watchers that are
-/// behind ten times a second.
+/// Time to wait for a pending response. etcd syncs lagging watchers every 100 ms.
 const ATTEMPT: Duration = Duration::from_millis(120);
 
-/// So many times nothing may come before it is believed that nothing will.
+/// Consecutive empty waits after which a stream counts as quiet.
 const QUIET_ATTEMPTS: u32 = 3;
 
-/// A stream of watches as a client has it.
+/// The client side of a watch stream.
 pub(crate) struct WatchStream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
@@ -41,7 +40,7 @@ pub(crate) struct WatchStream {
     /// Revision of the newest event of each watcher.
     seen: BTreeMap<i64, i64>,
     pub(crate) fragment: bool,
-    /// Watchers that were to be canceled since the stream was last known to be quiet.
+    /// Cancel requests sent since the stream was last quiet.
     cancels: usize,
 }
 
@@ -50,14 +49,15 @@ pub(crate) fn ended() -> Status {
 }
 
 impl WatchStream {
-    /// A server may say nothing at all until it is asked something.
+    /// Opens the stream with a first request, because a server may not send headers before it gets
+    /// one.
     pub(crate) async fn open(
         channel: Connection,
         first: RequestUnion,
     ) -> Result<WatchStream, Status> {
         let (requests, queue) = mpsc::channel(16);
         let first = WatchRequest { request_union: Some(first) };
-        requests.send(first).await.expect("the queue is at hand");
+        requests.send(first).await.expect("receiver is alive");
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let responses = client.watch(ReceiverStream::new(queue)).await?.into_inner();
         Ok(WatchStream {
@@ -75,17 +75,17 @@ impl WatchStream {
     pub(crate) async fn send(&mut self, union: RequestUnion) {
         self.cancels += usize::from(matches!(union, RequestUnion::CancelRequest(_)));
         let request = WatchRequest { request_union: Some(union) };
-        // A stream that has ended says so where its responses are read.
+        // A closed stream is reported on the next receive.
         let _ = self.requests.send(request).await;
     }
 
-    /// Sorts the next response into events and the rest.
+    /// Receives one response and queues it as events or as a control response.
     pub(crate) async fn receive(&mut self) -> Result<(), Status> {
         let response = self.responses.message().await?;
         let response = response.ok_or_else(ended)?;
         if response.events.is_empty() {
             if response.created {
-                self.seen.remove(&response.watch_id); // of another watcher with this id
+                self.seen.remove(&response.watch_id); // the ID may be reused
             }
             self.controls.push_back(response);
             return Ok(());
@@ -96,7 +96,7 @@ impl WatchStream {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             let splits = revision == before && !self.fragment;
             if revision < *seen || splits {
-                let text = format!("revision {revision} comes again or late behind {seen}");
+                let text = format!("revision {revision} is repeated or out of order after {seen}");
                 return Err(Status::new(Code::Internal, text));
             }
             *seen = revision;
@@ -105,11 +105,11 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Waits until nothing more is under way: a server tells progress only behind all events. It
-    /// tells none while a watcher cannot have progress, so it may have to be quiet for some time.
+    /// Waits until no responses are in flight. A progress response follows all earlier events, but
+    /// is withheld while any watcher is unsynced; the fallback is a quiet period.
     pub(crate) async fn settle(&mut self) -> Result<(), Status> {
         self.hear_all_events().await?;
-        // In etcd progress may overtake the answer to a cancel, and one of nobody has none.
+        // In etcd, progress may overtake a cancel response, and cancelling an unknown ID gets none.
         let end = Instant::now() + ATTEMPT * QUIET_ATTEMPTS;
         while self.cancels > self.controls.iter().filter(|control| control.canceled).count() {
             match timeout_at(end, self.receive()).await {
@@ -147,13 +147,14 @@ impl WatchStream {
     ) -> Result<WatchResponse, Status> {
         loop {
             if let Some(at) = self.controls.iter().position(&wanted) {
-                return Ok(self.controls.remove(at).expect("it was found there"));
+                return Ok(self.controls.remove(at).expect("index is valid"));
             }
             self.receive().await?;
         }
     }
 
-    /// The next events. Those of several watchers have no order among each other.
+    /// Returns the next `count` events. They are sorted, because order across watchers is
+    /// unspecified.
     pub(crate) async fn take(&mut self, count: usize, frame: Frame) -> Result<Lines, Status> {
         while self.events.len() < count {
             self.receive().await?;
@@ -167,7 +168,7 @@ impl WatchStream {
     }
 }
 
-/// Of all watchers of a stream.
+/// Returns true for a stream-wide progress notification.
 fn is_progress(response: &WatchResponse) -> bool {
     response.watch_id == -1 && !response.created && !response.canceled
 }

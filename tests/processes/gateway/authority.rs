@@ -1,5 +1,5 @@
-//! No value of `:authority` is refused, in any encoding and on any request of a connection, and
-//! `--host-whitelist` still sees the host of a page.
+//! Tests that every `:authority` value is accepted, in any HPACK encoding and on any request of a
+//! connection, and that `--host-whitelist` still applies to HTTP requests.
 
 mod encoder;
 
@@ -29,7 +29,7 @@ const WINDOW_UPDATE: u8 = 8;
 /// Requests on one connection: enough to replace the dynamic table many times.
 const REQUESTS: usize = 400;
 
-/// What real clients send, and what else a field can hold. `None` for no such field.
+/// Returns values sent by real clients, plus edge cases. `None` omits the field.
 fn authorities() -> Vec<Option<Vec<u8>>> {
     let values: [&[u8]; 18] = [
         b"127.0.0.1:2379",
@@ -56,7 +56,7 @@ fn authorities() -> Vec<Option<Vec<u8>>> {
     values.map(Vec::from).into_iter().chain(long).map(Some).chain([None]).collect()
 }
 
-/// An HTTP/2 connection whose headers are encoded in random ways.
+/// An HTTP/2 connection that encodes headers randomly.
 struct Connection<S> {
     socket: S,
     encoder: Encoder<Box<dyn FnMut(usize) -> usize>>,
@@ -72,7 +72,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Connection { socket, encoder: Encoder::new(choose), next_stream: 1 }
     }
 
-    /// The body of the response to a page, or to a gRPC call with an empty message.
+    /// Sends a GET, or a gRPC call with an empty message, and returns the response body.
     async fn request(&mut self, authority: Option<&[u8]>, path: &str) -> String {
         let stream = self.next_stream;
         self.next_stream += 2;
@@ -126,14 +126,15 @@ fn seed() -> u64 {
     seed
 }
 
-/// Each path has another answer, which shows that the other fields arrive as they were sent.
+/// Sends every authority. Each path has a distinct response, which proves that the other fields
+/// arrive intact.
 async fn check_all_are_answered(socket: impl AsyncRead + AsyncWrite + Unpin) {
     let seed = seed();
     let (mut connection, mut random) =
         (Connection::open(socket, seed).await, StdRng::seed_from_u64(!seed));
     let authorities = authorities();
     for number in 0..REQUESTS {
-        // Each once, beginning with a valid one; then in random order.
+        // Send each value once, starting with a valid one, then in random order.
         let at = if number < authorities.len() { number } else { random.random_range(0..1000) };
         let (path, expected) = [
             ("/etcdserverpb.Cluster/MemberList", "://127."),
@@ -193,7 +194,7 @@ async fn the_host_whitelist_judges_each_page_and_no_call() {
     for _ in 0..4 {
         for (at, authority) in authorities().iter().enumerate() {
             let page = connection.request(authority.as_deref(), "/version").await;
-            // The first three are the listed hosts.
+            // The first three are whitelisted.
             let expected = if at < 3 { "etcdserver" } else { "Host header was unrecognized" };
             assert!(page.contains(expected), "authority {at}: {page}");
             let path = "/etcdserverpb.Maintenance/Status";

@@ -1,4 +1,4 @@
-//! Pages, and what flags make of them.
+//! Tests of the HTTP endpoints and the flags that configure them.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ async fn get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Answe
     ask(address, &request).await
 }
 
-/// A port that nobody had a moment ago.
+/// Returns a loopback address that was just free.
 fn free_address() -> SocketAddr {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
@@ -44,8 +44,8 @@ async fn origins_and_hosts_are_those_of_the_flags() {
     }
 }
 
-/// The first of two Host headers is not the one that the client of these tests sends, so this one
-/// comes by its own address.
+/// The test client cannot override its Host header, so this whitelists a host other than its
+/// address.
 #[tokio::test]
 async fn a_host_that_is_not_listed_is_told_how_it_could_be() {
     let mut pages = Vec::new();

@@ -1,4 +1,4 @@
-//! The file of samples: requests, and what etcd answered.
+//! Reads, replays and records the golden file of gateway requests and etcd's responses.
 
 use std::{fs, net::SocketAddr, path::PathBuf};
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::http::{Answer, Request, ask};
 
-/// Differ between servers by right, wherever they stand.
+/// JSON fields that legitimately differ between servers, at any depth.
 const VOLATILE: &[&str] = &[
     "raft_term",
     "raftTerm",
@@ -23,7 +23,7 @@ const VOLATILE: &[&str] = &[
 ];
 
 pub(crate) struct Samples {
-    /// The lines of the file, block by block.
+    /// The file's lines, grouped into blocks.
     blocks: Vec<Vec<String>>,
 }
 
@@ -34,7 +34,8 @@ impl Samples {
         Samples { blocks: blocks.collect() }
     }
 
-    /// The answer to each block that is a request.
+    /// Sends every request. Returns one response per block, or `None` for a block without a
+    /// request.
     pub(crate) async fn ask(&self, address: SocketAddr) -> Vec<Option<String>> {
         let mut asking = Asking { address, ids: Vec::new(), token: String::new() };
         let mut answers = Vec::new();
@@ -49,7 +50,7 @@ impl Samples {
         answers
     }
 
-    /// What is not as in the file.
+    /// Describes each response that differs from the file.
     pub(crate) fn differing(&self, answers: &[Option<String>]) -> Vec<String> {
         let mut differing = Vec::new();
         for (block, answer) in self.blocks.iter().zip(answers) {
@@ -58,7 +59,7 @@ impl Samples {
                 block.iter().cloned().partition(|line| line.starts_with("> "));
             let [request, expected] = [request, expected].map(|lines| lines.join("\n"));
             if expected != *answer {
-                differing.push(format!("{request}\netcd:\n{expected}\nhere:\n{answer}\n"));
+                differing.push(format!("{request}\netcd:\n{expected}\nactual:\n{answer}\n"));
             }
         }
         differing
@@ -82,12 +83,12 @@ fn path() -> PathBuf {
     PathBuf::from("tests/golden/gateway.txt")
 }
 
-/// One server being asked.
+/// State for replaying the samples against one server.
 struct Asking {
     address: SocketAddr,
-    /// Of the cluster and the member, from the first header that has them.
+    /// Cluster and member IDs from the first response header, with their placeholders.
     ids: Vec<(String, &'static str)>,
-    /// The newest of an `authenticate`.
+    /// The token from the latest `authenticate`.
     token: String,
 }
 
@@ -136,7 +137,7 @@ impl Asking {
         page
     }
 
-    /// Takes out what differs between servers by right.
+    /// Masks values that legitimately differ between servers.
     fn blank(&mut self, value: &mut Value) {
         if let Value::Object(fields) = value {
             for (id, word) in [("cluster_id", "CLUSTER"), ("member_id", "MEMBER")] {
@@ -147,9 +148,9 @@ impl Asking {
             if let Some(Value::String(token)) = fields.get("token") {
                 self.token.clone_from(token);
             }
-            // Of a snapshot, whose file is as large as it is.
+            // Snapshot sizes differ between servers.
             fields.remove("remaining_bytes");
-            // Of a lease that was granted a moment ago, or a little longer on a busy machine.
+            // The lease was just granted, but more time may pass on a busy machine.
             let seconds = |name: &str| fields.get(name)?.as_str()?.parse::<i64>().ok();
             if let (Some(left), Some(granted)) = (seconds("TTL"), seconds("grantedTTL"))
                 && (1..=30).contains(&(granted - left))
@@ -159,7 +160,7 @@ impl Asking {
             for (name, value) in fields {
                 match value {
                     Value::String(text) if name == "message" => *text = in_short(text),
-                    // A version of the server has dots, a key's has none.
+                    // Server versions contain dots; key versions do not.
                     Value::String(text) if name == "version" && text.contains('.') => {
                         *text = "VERSION".to_owned();
                     }
@@ -179,9 +180,9 @@ impl Asking {
     }
 }
 
-/// What protojson says of a field differs from build to build of etcd on purpose, so only that it
-/// says something is compared. A stream's deadline runs at both ends of etcd's own connection to
-/// itself: whichever end is first words the error.
+/// Normalizes an error message. protojson deliberately varies its wording between etcd builds, so
+/// only the prefix is kept. A stream's deadline runs on both ends of etcd's internal gRPC
+/// connection, and the end that expires first determines the message.
 fn in_short(message: &str) -> String {
     match message {
         "stream terminated by RST_STREAM with error code: CANCEL" => "context deadline exceeded",

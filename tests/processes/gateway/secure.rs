@@ -1,4 +1,4 @@
-//! The gateway over TLS with authentication on: a token says who asks, a certificate does not.
+//! Tests gateway authentication over TLS: tokens identify the user, client certificates do not.
 
 use std::{
     fs,
@@ -23,7 +23,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
 };
 
-/// Writes an authority, and certificates of a server and of clients, one with a name.
+/// Writes a CA, a server certificate, and client certificates with and without a common name.
 fn certificates(dir: &Path) {
     let write = |name: &str, text: String| fs::write(dir.join(name), text).unwrap();
     let authority_key = KeyPair::generate().unwrap();
@@ -43,7 +43,7 @@ fn certificates(dir: &Path) {
     }
 }
 
-/// A client that shows that certificate.
+/// Returns a TLS connector that presents the `client` certificate.
 fn connector(dir: &Path, client: &str) -> TlsConnector {
     let read = |name: &str| CertificateDer::from_pem_file(dir.join(name)).unwrap();
     let mut roots = RootCertStore::empty();
@@ -69,7 +69,7 @@ impl Asking<'_> {
         let socket = TcpStream::connect(address).await.unwrap();
         let name = ServerName::from(address.ip());
         let socket = self.connector.connect(name, socket).await.unwrap();
-        // As every client of HTTP says; by it the server knows a request of the gateway.
+        // Every HTTP client sends `Accept`, and the server uses it to recognize gateway requests.
         let mut headers = vec![("Accept".to_owned(), "*/*".to_owned())];
         headers.extend(token.map(|token| ("Authorization".to_owned(), token.to_owned())));
         let request = Request { method: "POST", path, headers, body, lines: usize::MAX };
@@ -85,7 +85,7 @@ impl Asking<'_> {
 const NAMED: &str = "CommonName of client sending a request against gateway will be ignored and not \
                      used as expected";
 
-/// Who asks, to a server that gives such tokens.
+/// Checks authentication on a server started with `--auth-token=tokens`.
 async fn check(binary: PathBuf, tokens: &str) {
     let dir = tempfile::tempdir().unwrap();
     certificates(dir.path());
@@ -116,7 +116,7 @@ async fn check(binary: PathBuf, tokens: &str) {
     }
     named.done("/v3/auth/enable", "{}").await;
 
-    // The name is that of a user who may do everything.
+    // The certificate's common name is a user with the root role.
     let range = r#"{"key":"Zm9v"}"#;
     let refused = named.ask("/v3/kv/range", None, range).await;
     assert_eq!((refused.status, refused.body.trim_end()), (400, NAMED));
@@ -137,7 +137,7 @@ async fn check(binary: PathBuf, tokens: &str) {
     assert!(wrong.body.contains("etcdserver: invalid auth token"), "{}", wrong.body);
 }
 
-/// Keys of elliptic curves are what the certificates have.
+/// The JWT provider uses ES256 because it reuses the server's EC key.
 const TOKENS: [&str; 2] = ["simple", "jwt,priv-key=KEY,sign-method=ES256"];
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn a_token_says_who_asks_and_a_certificate_does_not() {
 #[tokio::test]
 async fn a_token_says_who_asks_an_etcd() {
     let Some(etcd) = etcd() else {
-        return announce("SKIPPED tokens on etcd: there is none (ETCD, make peers)");
+        return announce("SKIPPED tokens on etcd: no etcd (set ETCD, or run make peers)");
     };
     for tokens in TOKENS {
         check(etcd.clone(), tokens).await;

@@ -1,4 +1,4 @@
-//! Watching over a WebSocket.
+//! Tests of watches over the gateway's WebSocket.
 
 use std::net::SocketAddr;
 
@@ -21,7 +21,7 @@ async fn say(socket: &mut Socket, request: Value) {
     socket.send(Message::text(request.to_string())).await.unwrap();
 }
 
-/// The next answer, without the header.
+/// Receives the next response and strips its header.
 async fn hear(socket: &mut Socket) -> Value {
     let message = socket.next().await.unwrap().unwrap();
     let mut answer: Value = serde_json::from_str(message.to_text().unwrap()).unwrap();
@@ -67,7 +67,7 @@ async fn a_path_that_is_none_is_told_over_a_websocket_too() {
         let url = format!("ws://{}/v3/nothing", cluster.client_address(0));
         let (mut socket, _) = connect_async(url).await.unwrap();
         assert_eq!(hear(&mut socket).await, json!({"code": 5, "message": "Not Found"}));
-        // etcd's side just hangs up.
+        // etcd then drops the connection.
         let end = socket.next().await;
         assert!(!matches!(end, Some(Ok(Message::Text(_)))), "{end:?}");
     }

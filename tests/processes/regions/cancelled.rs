@@ -1,4 +1,4 @@
-//! Changes of regions whose clients cancel them while the leader is being moved.
+//! Tests of region changes that the client cancels during the leadership transfer.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use super::{
     until_led_from,
 };
 
-/// A failover is refused if the paused member seems unfit, which a cancelled call does not learn.
+/// A failover is rejected if the paused member looks unhealthy. A cancelled call cannot see that,
+/// so the test retries.
 const ATTEMPTS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cancelled_failover_moves_the_leader_and_the_write_region_together() {
     let cluster = three().await;
     let mut east = regions(&cluster, 0).await;
-    // Otherwise a leader in another region may make that the write region by itself.
+    // Disable automatic failover, which could also change the write region.
     changed(async || east.configure(configure(&REGIONS, Some(false))).await).await;
     let has_moved = |now: &RegionsShowResponse| shown(now.account.clone()).starts_with(WEST);
     for _ in 0..ATTEMPTS {

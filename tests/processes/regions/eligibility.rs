@@ -1,5 +1,5 @@
-//! Regions that may not lead, since they are offline or nobody fails over to them by itself: when
-//! their members do all the same.
+//! Tests of leader eligibility for offline regions and with automatic failover disabled, including
+//! the cases where an ineligible member must lead.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ async fn a_region_that_is_offline_does_not_lead() {
     let account = changed(async || japan.offline(offline(EAST)).await).await;
     assert_eq!(shown(account), "westeurope japaneast -eastus");
     until_led_from(&mut japan, WEST).await;
-    // Of the two that are left only one may stand for election.
+    // Only one of the two remaining members may campaign.
     cluster.kill(&[1]);
     until_led_from(&mut japan, JAPAN).await;
     cluster.restart(&[1]).await.unwrap();
@@ -38,7 +38,7 @@ async fn who_may_not_lead_does_until_another_one_has_what_it_lacks() {
     cluster.kill(&[1]);
     until_written(&cluster, 0).await;
     cluster.kill(&[0]);
-    // It lacks the key, so the only other one never votes for it.
+    // Member 1 lacks the key, so member 2 will not vote for it.
     cluster.restart(&[1]).await.unwrap();
     until_led_from(&mut japan, WEST).await;
     let read = cluster.client(1).await.get("k", None).await.unwrap();
@@ -63,16 +63,16 @@ async fn the_last_region_online_is_lost_and_another_one_brought_back() {
     until_led_from(&mut west, WEST).await;
 }
 
-/// Has only members of the write region, the first one's, stand for election.
+/// Disables automatic failover, so that only the write region (member 0's) campaigns.
 pub(crate) async fn stay_put(cluster: &Cluster, regions: &mut Regions) {
     changed(async || regions.configure(configure(&[], Some(false))).await).await;
     until_patient(cluster, 1).await;
     until_patient(cluster, 2).await;
-    // Whoever led for a moment would go on without it.
+    // A temporary leader in another region would survive the loss of member 0.
     until_led_from(regions, EAST).await;
 }
 
-/// Until a member has last said that it does not stand for election by itself.
+/// Waits until the member's log shows that automatic campaigning is disabled.
 pub(crate) async fn until_patient(cluster: &Cluster, at: usize) {
     let words = "whether this member stands for election by itself has changed";
     let begun = Instant::now();
@@ -82,7 +82,7 @@ pub(crate) async fn until_patient(cluster: &Cluster, at: usize) {
         if last.is_some_and(|line| line.contains("\"may\":false")) {
             return;
         }
-        assert!(begun.elapsed() < DEADLINE, "m{at} does not follow the account: {last:?}");
+        assert!(begun.elapsed() < DEADLINE, "m{at} did not apply the policy: {last:?}");
         sleep(POLL).await;
     }
 }
@@ -92,13 +92,13 @@ async fn without_automatic_failover_the_others_wait_until_somebody_decides() {
     let mut cluster = three().await;
     let mut west = regions(&cluster, 1).await;
     stay_put(&cluster, &mut west).await;
-    // A planned switch goes to a member that does not stand for election by itself.
+    // A planned failover also works to a member that does not campaign automatically.
     switch(&mut west, JAPAN).await;
     switch(&mut west, EAST).await;
     until_patient(&cluster, 2).await;
     until_led_from(&mut west, EAST).await;
     cluster.kill(&[0]);
-    // An election would have been over by then, and nothing else tells that there is none.
+    // The only way to show that no election happens is to wait longer than one takes.
     sleep(ELECTION * 6).await;
     let now = west.show(RegionsShowRequest {}).await.unwrap().into_inner();
     assert_eq!((now.leader, now.leader_answered), (0, false));
@@ -106,7 +106,7 @@ async fn without_automatic_failover_the_others_wait_until_somebody_decides() {
     assert_eq!(shown(account), "japaneast eastus westeurope");
     until_led_from(&mut west, JAPAN).await;
     until_written(&cluster, 1).await;
-    // Its only member may stand for election when it comes back.
+    // The write region's only member may campaign after a restart.
     cluster.kill(&[2]);
     cluster.restart(&[0]).await.unwrap();
     cluster.restart(&[2]).await.unwrap();
@@ -117,11 +117,11 @@ async fn without_automatic_failover_the_others_wait_until_somebody_decides() {
 async fn a_switch_to_a_member_that_hangs_is_refused_and_somebody_leads_on() {
     let cluster = three().await;
     let mut east = regions(&cluster, 0).await;
-    // Nobody else stands for election, and whoever hands over can't.
+    // No other member campaigns, and the leader cannot while it transfers leadership.
     stay_put(&cluster, &mut east).await;
     cluster.pause(&[1]);
     let refused = east.failover(failover(WEST, false)).await.unwrap_err();
-    // The second when it is found out before the order is given.
+    // The second error occurs if the pause is detected before the transfer starts.
     let words = ["region westeurope did not take over in time", "no voter in region westeurope"];
     assert!(words.iter().any(|words| refused.message().starts_with(words)), "{refused}");
     until_written(&cluster, 2).await;

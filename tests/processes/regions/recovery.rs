@@ -1,5 +1,5 @@
-//! A majority is lost for good: one of the members that are left goes on as a cluster of its own,
-//! and the others have no place in it until they join anew.
+//! Tests of forced recovery after permanent quorum loss. One survivor becomes a new cluster, and
+//! the other members are rejected until they rejoin.
 
 use std::{
     process::{Command, Stdio},
@@ -26,13 +26,13 @@ use testkit::members::Cluster;
 
 const LEFT_OUT: &str = "the cluster was recovered by force without this member";
 
-/// Revisions that are skipped: more than clients can have seen.
+/// The revision bump of a recovery. Exceeds any revision that clients can have seen.
 const SKIPPED: i64 = 1_000_000_000;
 
-/// What a session that reads at a member is told, or shows.
+/// Metadata key of the session token, in requests and responses.
 const TOKEN: &str = "x-ms-session-token";
 
-/// Reads in a session; its next token.
+/// Reads at session consistency and returns the next token.
 async fn read(cluster: &Cluster, at: usize, token: Option<&str>) -> Result<String, Status> {
     let mut request = Request::new(RangeRequest { key: "w".into(), ..RangeRequest::default() });
     request.metadata_mut().insert("x-consistency", "session".parse().unwrap());
@@ -43,7 +43,7 @@ async fn read(cluster: &Cluster, at: usize, token: Option<&str>) -> Result<Strin
     Ok(answer.metadata().get(TOKEN).unwrap().to_str().unwrap().to_owned())
 }
 
-/// A watch of everything from a revision on, once it is there.
+/// Opens a watch on all keys from `start_revision`, and waits until it is created.
 async fn watch(cluster: &Cluster, at: usize, start_revision: i64) -> Streaming<WatchResponse> {
     let all = WatchCreateRequest {
         key: "\0".into(),
@@ -58,7 +58,7 @@ async fn watch(cluster: &Cluster, at: usize, start_revision: i64) -> Streaming<W
     watch.into_inner()
 }
 
-/// The new revision, and the id of the cluster.
+/// Writes a key. Returns the new revision and the cluster ID.
 async fn put(cluster: &Cluster, at: usize) -> (i64, u64) {
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     let answer = KvClient::new(channel(cluster, at).await).put(put).await.unwrap();
@@ -66,11 +66,11 @@ async fn put(cluster: &Cluster, at: usize) -> (i64, u64) {
     (header.revision, header.cluster_id)
 }
 
-/// A write that is lost with its leader is made again.
+/// Writes a key, retrying across leader changes.
 pub(crate) async fn until_written(cluster: &Cluster, at: usize) {
     let begun = Instant::now();
     while cluster.client(at).await.put("k", "v", None).await.is_err() {
-        assert!(begun.elapsed() < DEADLINE, "nobody leads");
+        assert!(begun.elapsed() < DEADLINE, "no leader");
     }
 }
 
@@ -90,7 +90,7 @@ async fn a_survivor_goes_on_alone_where_nobody_has_been_and_the_others_join_anew
     let before = keys(&cluster, 2).await;
     let token = read(&cluster, 2, None).await.unwrap();
     let seen: i64 = token.rsplit(':').next().unwrap().parse().unwrap();
-    // Of a client that has seen more at a member that is lost.
+    // Simulates a client that saw later revisions on a lost member.
     let ahead = seen + 100_000;
     cluster.kill(&[0, 1]);
     writer.stop().await;
@@ -114,7 +114,7 @@ async fn a_survivor_goes_on_alone_where_nobody_has_been_and_the_others_join_anew
     let now = until_led_from(&mut japan, JAPAN).await;
     assert_eq!(shown(now.account), "japaneast eastus westeurope");
 
-    // What clients hold from before is refused, and not taken for something else.
+    // Old revisions and session tokens are rejected, not misinterpreted.
     while let Ok(Some(_)) = old_watch.message().await {}
     let mut again = watch(&cluster, 2, ahead).await;
     let canceled = again.message().await.unwrap().unwrap();
@@ -149,7 +149,8 @@ fn report_and_change_nothing(cluster: &Cluster) {
     assert_eq!([EAST, WEST, JAPAN].map(answers), [Some(false), Some(false), Some(true)]);
 }
 
-/// Its client URL answers, although the survivor has no connection to it.
+/// Recovery is rejected if a member's client URL responds, even though the survivor has no peer
+/// connection to it.
 fn one_that_answers_is_not_lost(cluster: &Cluster) {
     let (home, url) = (TempDir::new().unwrap(), cluster.endpoint(0));
     let mut stand_in = Command::new(testkit::orrery())
@@ -162,7 +163,7 @@ fn one_that_answers_is_not_lost(cluster: &Cluster) {
         .unwrap();
     let begun = Instant::now();
     while !tool_at(&url, &["list"]).status.success() {
-        assert!(begun.elapsed() < DEADLINE, "the stand-in does not start");
+        assert!(begun.elapsed() < DEADLINE, "stand-in did not start");
     }
     let output = tool_at(&cluster.endpoint(2), &["force-recover", "--accept-data-loss"]);
     stand_in.kill().unwrap();
@@ -174,7 +175,7 @@ fn one_that_answers_is_not_lost(cluster: &Cluster) {
     );
 }
 
-/// With what they have, or with flags that would found the old cluster once more.
+/// Evicted members can neither restart with their data nor bootstrap the old cluster again.
 async fn the_others_have_no_place(cluster: &mut Cluster, kept: &[u64]) {
     for at in [0, 1] {
         cluster.spawn(at);
@@ -196,7 +197,7 @@ async fn they_join_anew(cluster: &mut Cluster, kept: &[u64]) {
     let mut survivor = cluster.client(2).await;
     for (joined, at) in [(1, 0), (2, 1)] {
         cluster.wipe(at);
-        // Refused as long as the one before has not been there for a while.
+        // Rejected until the previous member has been connected for a while.
         let begun = Instant::now();
         while let Err(refused) = survivor.member_add([cluster.peer_url(at)], None).await {
             assert!(begun.elapsed() < DEADLINE, "{refused}");
@@ -205,14 +206,14 @@ async fn they_join_anew(cluster: &mut Cluster, kept: &[u64]) {
         cluster.join(at);
         cluster.restart(&[at]).await.unwrap();
         assert_eq!(keys(cluster, at).await, kept);
-        // Raft's membership follows the list, and until it has, the vote of the new one is none.
+        // The Raft configuration trails the member list. The new member votes only once promoted.
         let begun = Instant::now();
         while cluster.log(2).matches("Some(Promote(").count() < joined {
             assert!(begun.elapsed() < DEADLINE, "m{at} does not vote");
             sleep(POLL).await;
         }
     }
-    // It takes any two of them again.
+    // Any two members form a quorum again.
     cluster.kill(&[2]);
     until_written(cluster, 0).await;
     assert_eq!(keys(cluster, 1).await, kept);
@@ -225,11 +226,11 @@ async fn nothing_is_recovered_by_force_while_a_majority_answers() {
     let (said, status) = refused(&cluster, &force);
     assert_eq!(said, "Error: member m0 in eastus leads: there is nothing to recover");
     assert_eq!(status, Some(5));
-    // Two are left that may not lead by themselves.
+    // Leave two members that do not campaign automatically.
     let mut west = regions(&cluster, 1).await;
     stay_put(&cluster, &mut west).await;
     cluster.kill(&[0]);
-    // The tool prefers a member that knows of a leader.
+    // The CLI prefers a member that still reports a leader.
     until_leaderless(&cluster, 1).await;
     until_leaderless(&cluster, 2).await;
     let (said, _) = refused(&cluster, &force);
@@ -243,7 +244,7 @@ async fn until_led_by(cluster: &Cluster, at: usize) {
     let heir = heir.header().unwrap().member_id();
     let mut leader = cluster.leader().await;
     while leader != at {
-        // Refused by one that has just ceased to lead.
+        // Fails if that member has just lost leadership.
         let _ = cluster.client(leader).await.move_leader(heir).await;
         leader = cluster.leader().await;
     }
@@ -257,7 +258,7 @@ async fn nobody_believes_in_a_leader_that_has_lost_its_majority() {
     for at in [2, 3] {
         until_leaderless(&cluster, at).await;
     }
-    // It leads again as soon as one is back.
+    // One returning member restores the quorum.
     cluster.restart(&[0]).await.unwrap();
     until_written(&cluster, 3).await;
 }
@@ -265,19 +266,19 @@ async fn nobody_believes_in_a_leader_that_has_lost_its_majority() {
 #[tokio::test(flavor = "multi_thread")]
 async fn of_several_survivors_the_one_that_has_most_goes_on_if_root_says_so() {
     let mut cluster = setup(&[EAST, WEST, JAPAN, JAPAN]).start().await;
-    // The last one knows the others, lacks what comes from here on, and so must whoever could tell
-    // it later.
+    // Member 3 must know all members but miss the later writes. So the leader must be a member that
+    // is killed, or it would catch member 3 up.
     let is_told =
         |shown: &RegionsShowResponse| shown.members.iter().all(|it| !it.region.is_empty());
-    until(&mut regions(&cluster, 3).await, "told of all", is_told).await;
-    // Not killed: it is to keep what it was told.
+    until(&mut regions(&cluster, 3).await, "regions are published", is_told).await;
+    // Stop cleanly, so that the member persists its state.
     cluster.stop(3).await;
     Box::pin(until_led_by(&cluster, 0)).await;
     until_written(&cluster, 0).await;
     with_users(&cluster, 0).await;
     cluster.kill(&[0, 1]);
     cluster.spawn(3);
-    // Both know of no leader, and of each other.
+    // Wait until both survivors see each other and no leader.
     let (begun, look) = (Instant::now(), ["force-recover", "--user", "root:p"]);
     let words = b"Error: nothing was changed; --accept-data-loss makes m2";
     for at in [2, 3] {
@@ -301,7 +302,7 @@ async fn of_several_survivors_the_one_that_has_most_goes_on_if_root_says_so() {
     check(&cluster, 2, "", "Error: etcdserver: user name is empty");
     check(&cluster, 2, "alice:p", "Error: etcdserver: permission denied");
     check(&cluster, 2, "root:x", "Error: etcdserver: authentication failed");
-    // The member that is asked knows of no users yet, and of one that has more.
+    // Member 3 has no users yet, but knows that member 2 has a longer log.
     check(&cluster, 3, "root:p", "m2 is a cluster of its own and serves: ");
     assert!(cluster.ended(3).await.success());
     assert!(cluster.log(3).contains(LEFT_OUT));

@@ -1,4 +1,4 @@
-//! Members that are there for something else than to vote and to serve.
+//! Tests of read replicas (`--role=read`).
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use super::{DEADLINE, ELECTION, POLL, REGIONS, members::Cluster, regions, setup,
 
 const WESTUS: &str = "westus";
 
-/// Adds a member that the cluster's setup has flags for, and waits until it serves.
+/// Adds and starts a member with the flags in the setup, and waits until it is ready.
 async fn join(cluster: &mut Cluster, learner: bool) -> (usize, u64) {
     let at = cluster.prepare_member();
     let id = add(cluster, cluster.peer_url(at), learner).await;
@@ -21,7 +21,7 @@ async fn join(cluster: &mut Cluster, learner: bool) -> (usize, u64) {
     (at, id)
 }
 
-/// The new member's id.
+/// Adds a member and returns its ID.
 async fn add(cluster: &Cluster, peer_url: String, learner: bool) -> u64 {
     let options = learner.then(|| MemberAddOptions::new().with_is_learner());
     let begun = Instant::now();
@@ -36,11 +36,11 @@ async fn add(cluster: &Cluster, peer_url: String, learner: bool) -> u64 {
     }
 }
 
-/// The next value that a watcher is told.
+/// Returns the value of the next put event.
 async fn next_value(stream: &mut WatchStream) -> String {
     loop {
-        let response = timeout(DEADLINE, stream.message()).await.expect("something happens");
-        let response = response.unwrap().expect("the stream goes on");
+        let response = timeout(DEADLINE, stream.message()).await.expect("timed out");
+        let response = response.unwrap().expect("stream closed");
         assert!(!response.canceled(), "{response:?}");
         if let Some(event) = response.events().first() {
             assert_eq!(event.event_type(), EventType::Put);
@@ -61,7 +61,7 @@ async fn a_reader_serves_at_home_and_goes_on_while_it_is_cut_off_and_never_votes
     };
     until(&mut home, "known as a reader", is_known).await;
 
-    // Everything that clients ask for, and as fresh as they ask for it.
+    // The replica serves the whole API, including linearizable reads.
     let mut client = cluster.client(reader).await;
     assert!(client.status().await.unwrap().is_learner());
     let lease = client.lease_grant(60, None).await.unwrap().id();
@@ -79,14 +79,14 @@ async fn a_reader_serves_at_home_and_goes_on_while_it_is_cut_off_and_never_votes
     cluster.client(1).await.put("k", "3", None).await.unwrap();
     assert_eq!(next_value(&mut watch).await, "3");
 
-    // It does not take the place of a learner that is to vote, and never becomes one.
+    // It does not count towards the learner limit, and cannot be promoted.
     let mut voter = cluster.client(0).await;
     let other = add(&cluster, "http://127.0.0.1:1".to_owned(), true).await;
     voter.member_remove(other).await.unwrap();
     let refused = voter.member_promote(id).await.unwrap_err().to_string();
     assert!(refused.contains("a member with --role=read never votes"), "{refused}");
 
-    // Cut off from all others.
+    // Isolate the replica.
     cluster.pause(&[0, 1, 2]);
     until(&mut home, "without a leader", |shown| shown.leader == 0).await;
     let stale = || Some(GetOptions::new().with_serializable());
@@ -94,20 +94,20 @@ async fn a_reader_serves_at_home_and_goes_on_while_it_is_cut_off_and_never_votes
     let from_the_first = WatchOptions::new().with_start_revision(1);
     let mut past = client.watch("k", Some(from_the_first)).await.unwrap();
     assert_eq!(next_value(&mut past).await, "1");
-    assert!(client.get("k", None).await.is_err(), "nobody can tell what is new");
+    assert!(client.get("k", None).await.is_err(), "linearizable read without a quorum");
     cluster.resume(&[0, 1, 2]);
     until(&mut home, "led again", |shown| shown.leader != 0).await;
-    // A leader that was paused may be told only now that another one is elected.
+    // A resumed leader may only now learn that it has been replaced.
     let begun = Instant::now();
     while let Err(error) = cluster.client(2).await.put("k", "4", None).await {
         assert!(begun.elapsed() < DEADLINE, "{error}");
     }
     assert_eq!(next_value(&mut watch).await, "4");
 
-    // One voter and a reader are no majority of three voters.
+    // One voter and a replica are not a quorum of 3 voters.
     cluster.kill(&[0, 1]);
     until(&mut home, "without a leader", |shown| shown.leader == 0).await;
-    // An election would have been over by then, and nothing else tells that there is none.
+    // The only way to show that no election happens is to wait longer than one takes.
     sleep(ELECTION * 6).await;
     let now = home.show(RegionsShowRequest {}).await.unwrap().into_inner();
     assert_eq!(now.leader, 0);
@@ -116,7 +116,7 @@ async fn a_reader_serves_at_home_and_goes_on_while_it_is_cut_off_and_never_votes
     it_goes_on_alone(&mut cluster, reader).await;
 }
 
-/// All that is left is the reader, which becomes a voter for it.
+/// Force-recovers from the replica alone, which must first restart as a voter.
 async fn it_goes_on_alone(cluster: &mut Cluster, reader: usize) {
     let recover = |cluster: &Cluster| {
         let output = tool_at(&cluster.endpoint(reader), &["force-recover", "--accept-data-loss"]);

@@ -1,4 +1,4 @@
-//! Two voters with keys and a witness, each in a region of its own.
+//! Tests with two data voters and a witness, each in its own region.
 
 use std::time::Instant;
 
@@ -18,7 +18,7 @@ use super::{
 
 const WITNESS: usize = 2;
 
-/// More than a leader keeps for members that are behind, and than a witness forgets in any case.
+/// Exceeds both the leader's catch-up retention and the witness's normal purge threshold.
 const MISSED: usize = 1600;
 
 const WRITERS: usize = 16;
@@ -31,7 +31,7 @@ async fn start() -> Cluster {
     setup.start().await
 }
 
-/// Writes so many values; the last is the number itself.
+/// Writes `count` values, then stores `count` under the key `last`.
 async fn write(cluster: &Cluster, at: usize, count: usize) {
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
@@ -54,7 +54,7 @@ async fn last(client: &mut Client) -> String {
     read.kvs()[0].value_str().unwrap().to_owned()
 }
 
-/// The status line and the rest of a page.
+/// Returns the raw response to an HTTP GET, including the status line.
 async fn page(cluster: &Cluster, at: usize, path: &str) -> String {
     let mut stream = TcpStream::connect(cluster.client_address(at)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
@@ -70,8 +70,8 @@ async fn a_witness_brings_a_voter_up_to_date_that_missed_what_only_a_dead_one_ha
     let mut east = regions(&cluster, 0).await;
     let knows_all =
         |shown: &RegionsShowResponse| shown.members.iter().all(|member| !member.region.is_empty());
-    until(&mut east, "known to all", knows_all).await;
-    // Two regions are enough with a witness in a third one, which can't be where the leader is.
+    until(&mut east, "all regions are published", knows_all).await;
+    // Two regions suffice with a witness in a third, which cannot be the write region.
     let refused = east.configure(configure(&[JAPAN, EAST, WEST], None)).await.unwrap_err();
     let words = "region japaneast can't be the write region: no voter that could lead stands there";
     assert_eq!(refused.message(), words);
@@ -88,8 +88,8 @@ async fn a_witness_brings_a_voter_up_to_date_that_missed_what_only_a_dead_one_ha
     let mut client = cluster.client(1).await;
     assert_eq!(last(&mut client).await, MISSED.to_string());
     client.put("last", "after", None).await.unwrap();
-    // Since the voter lacks entries, or since both know that the last leader is gone. With a slow
-    // disk it may not see the other one lead.
+    // The witness campaigns because the voter lacks entries, or because both know that the leader
+    // is gone. With a slow disk, it may not see the voter take over.
     let begun = Instant::now();
     let said = ["standing for election", "leadership over"];
     while !said.iter().all(|words| cluster.log(WITNESS).contains(words)) {
@@ -143,7 +143,7 @@ async fn a_witness_sends_clients_elsewhere_and_tells_how_the_cluster_is() {
         assert!(page.contains(words), "{path}: {page}");
     }
 
-    // What it is goes with its directory.
+    // The role is bound to the data directory.
     let words = "and stays so; remove the member from the cluster and add it again";
     for (at, role, found) in [
         (WITNESS, "--role=voter", "belongs to a witness"),

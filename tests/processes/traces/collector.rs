@@ -1,4 +1,4 @@
-//! A collector: takes what members send by OTLP, and finds spans in it.
+//! An in-process OTLP collector with span lookups for tests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,12 +18,12 @@ use opentelemetry_proto::tonic::{
 use tokio::{net::TcpListener, time::sleep};
 use tonic::{Request, Response, Status, transport::server::TcpIncoming};
 
-/// Longer than a busy machine needs to send a few spans.
+/// Time allowed for a span to arrive on a busy machine.
 const SPANS_DEADLINE: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(5);
 
-/// A span with what its resource says of its member.
+/// A received span with its member's resource attributes.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub resource: BTreeMap<String, String>,
@@ -56,13 +56,13 @@ impl Found {
         self.span.kind()
     }
 
-    /// In nanoseconds, by the clock that all members of a test share.
+    /// Returns the start and end in nanoseconds. All members of a test share one clock.
     pub(crate) fn times(&self) -> (u64, u64) {
         (self.span.start_time_unix_nano, self.span.end_time_unix_nano)
     }
 }
 
-/// Receives spans until it is dropped with the test's runtime. Clones share them.
+/// Collects spans until the test's runtime shuts down. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Collector(Arc<Mutex<Vec<Found>>>);
 
@@ -117,25 +117,25 @@ impl Collector {
         self.all().iter().map(Found::trace).collect()
     }
 
-    /// Waits for a span of that name at that member.
+    /// Waits for a span called `name` from `member`.
     pub(crate) async fn named(&self, member: &str, name: &str) -> Found {
         let is_it = |it: &Found| it.member() == member && it.name() == name;
         self.first(format!("{name} at {member}"), is_it).await
     }
 
-    /// Waits for the span that another one follows from.
+    /// Waits for the parent of `child`.
     pub(crate) async fn parent(&self, of: &Found) -> Found {
         self.first(format!("parent of {}", of.name()), |it| it.id() == of.parent()).await
     }
 
-    /// Waits for the span of that name at that member whose parent is the given one.
+    /// Waits for a span called `name` from `member` with the given parent.
     pub(crate) async fn child(&self, member: &str, name: &str, parent: Vec<u8>) -> Found {
         let is_it =
             |it: &Found| it.member() == member && it.name() == name && it.parent() == parent;
         self.first(format!("{name} at {member}"), is_it).await
     }
 
-    /// Waits for a span.
+    /// Waits for the first span that matches `pred`.
     pub(crate) async fn first(&self, what: String, is_it: impl Fn(&Found) -> bool) -> Found {
         let begin = Instant::now();
         while begin.elapsed() < SPANS_DEADLINE {
@@ -146,6 +146,6 @@ impl Collector {
         }
         let known: Vec<String> =
             self.all().iter().map(|it| format!("{} at {}", it.name(), it.member())).collect();
-        panic!("no {what}; there is {}", known.join(", "));
+        panic!("no span {what}; received {}", known.join(", "));
     }
 }

@@ -1,4 +1,4 @@
-//! A real etcd under the same network.
+//! Runs etcd on the emulated WAN.
 
 use std::{
     fs::File,
@@ -15,20 +15,20 @@ use testkit::machine::announce;
 const REGIONS: [&str; 3] = ["eastus", "westeurope", "japaneast"];
 const ROUND_TRIPS: [[u64; 3]; 3] = [[1, 84, 158], [84, 1, 226], [158, 226, 1]];
 
-/// How long a cluster may take to form, on a machine with much else to do.
+/// Time allowed for the cluster to form on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
-/// The etcd that ETCD names, or the one in the cache, or another program beside it.
+/// Returns the binary `name` from the directory of `$ETCD` or of the cached etcd.
 pub(crate) fn program(name: &str) -> Option<PathBuf> {
     let etcd = testkit::peers::etcd();
     let found = etcd.map(|etcd| etcd.with_file_name(name)).filter(|path| path.is_file());
     if found.is_none() {
-        announce(&format!("SKIPPED {name} in a network between regions: no etcd"));
+        announce(&format!("SKIPPED {name} on the emulated WAN: no etcd"));
     }
     found
 }
 
-/// Processes that end with the test.
+/// Child processes that are killed on drop.
 struct Running(Vec<Child>);
 
 impl Drop for Running {
@@ -40,8 +40,8 @@ impl Drop for Running {
     }
 }
 
-/// Free ones that follow each other, where no system chooses any: whoever is given them binds them
-/// only later.
+/// Returns consecutive free ports. They are below the ephemeral range because they are bound only
+/// later.
 fn ports<const COUNT: usize>() -> [u16; COUNT] {
     loop {
         let first = rand::random_range(1000..3200) * 10;
@@ -57,7 +57,7 @@ fn spawn(command: &mut Command, log: &Path) -> Child {
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
-/// A directory with certificates, and a network with a member in each region.
+/// Generates certificates in `dir`, and starts a WAN emulator with one member per region.
 fn network(dir: &Path, proxies: &[u16; 3], relay: u16, client: u16) -> Child {
     let hosts = REGIONS.map(|region| format!("*.{region}.demo.test")).join(",");
     let orrery = || {
@@ -150,10 +150,10 @@ fn a_real_etcd_forms_a_cluster_through_the_proxies_and_feels_the_distance() {
             assert!(Instant::now() < deadline, "no write through {port}: {}", log());
         }
     }
-    // Wherever the leader is, its nearest follower is a round trip of 84 ms away or farther.
+    // In any region, the leader's nearest follower is at least an 84 ms round trip away.
     for port in clients {
         assert!(put(port).unwrap() >= Duration::from_millis(84));
     }
-    // Connection, TLS and request each cross the ocean before.
+    // Through the relay, the TCP handshake, TLS and the request each add a round trip.
     assert!(put(relay).unwrap() >= Duration::from_millis(84 * 4));
 }

@@ -1,4 +1,4 @@
-//! Wrong input: one clear line, exit status 1, and nothing half-started.
+//! Tests that invalid input gives a one-line error and exit status 1, and starts nothing.
 
 use std::{net::TcpListener, path::Path};
 
@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::{Cluster, model, orrery, runs, text};
 
-/// Refused with a line that has these words, and nothing is written.
+/// Asserts that the command fails with one line containing `msg`, and creates no files.
 #[track_caller]
 fn refuses(dir: &Path, arguments: &[&str], words: &str) {
     let before = std::fs::read_dir(dir).unwrap().count();
@@ -17,7 +17,7 @@ fn refuses(dir: &Path, arguments: &[&str], words: &str) {
     let [line] = lines.as_slice() else { panic!("{arguments:?}: {said}") };
     assert!(line.starts_with("Error: ") && line.contains(words), "{arguments:?}: {line}");
     assert!(output.stdout.is_empty(), "{arguments:?}");
-    assert_eq!(std::fs::read_dir(dir).unwrap().count(), before, "{arguments:?} wrote something");
+    assert_eq!(std::fs::read_dir(dir).unwrap().count(), before, "{arguments:?} created files");
 }
 
 #[test]
@@ -30,9 +30,9 @@ fn regions_and_flags_that_make_no_sense_are_refused() {
     refuses("up --regions eastus,westeurope", "start a voter, or a witness, in a third region");
     refuses(
         "up --regions eastus,atlantis,japaneast",
-        "region \"atlantis\" is not known: centralus,",
+        "unknown region \"atlantis\": use one of centralus,",
     );
-    refuses("up --regions eastus,westus2,southeastasia", "the round trip between westus2 and");
+    refuses("up --regions eastus,westus2,southeastasia", "round-trip time between westus2 and");
     refuses("up --regions eastus,japaneast,eastus", "region eastus is named twice");
     refuses("up --members-per-region 0", "0 is not in 1..");
     refuses("up --port 99999", "99999 is not in 0..");
@@ -75,7 +75,7 @@ fn accounts_that_make_no_sense_are_refused() {
     );
     refuses(
         &[("East US", 0), ("Atlantis", 1), ("Japan East", 2)],
-        "region \"atlantis\" is not known",
+        "unknown region \"atlantis\"",
     );
     refuses(&[("East US", -1)], "locations[0].failoverPriority: expected a whole number, found -1");
 }
@@ -85,7 +85,7 @@ fn ports_that_are_taken_are_named_with_what_they_are_for() {
     let dir = TempDir::new().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
-    let words = format!("{port} for clients of eastus-0: it is in use by another program");
+    let words = format!("{port} for clients of eastus-0: already in use by another process");
     refuses(dir.path(), &["up", "--port", &port], &words);
 }
 
@@ -100,7 +100,7 @@ fn a_directory_of_somebody_elses_is_left_alone() {
     assert!(dir.path().join("_output/thesis.tex").exists());
 }
 
-/// A cluster that is there, and not running, but no longer as it was.
+/// Modifies the files and ports of a stopped cluster.
 #[test]
 fn what_does_not_fit_any_more_is_refused_and_nothing_is_started() {
     let cluster = Cluster::up(&["--regions", "eastus", "--members-per-region", "1"]);
@@ -116,17 +116,17 @@ fn what_does_not_fit_any_more_is_refused_and_nothing_is_started() {
     refuses("etcdclient.key is not the key of");
     self::refuses(cluster.dir.path(), &["verify"], "etcdclient.key is not the key of");
     std::fs::remove_file(cluster.path("etcdclient.key")).unwrap();
-    refuses("etcdclient.crt is there and");
+    refuses("etcdclient.crt exists but");
     std::fs::write(cluster.path("etcdclient.key"), key).unwrap();
 
     let endpoints = cluster.json("endpoints.json");
     let client = endpoints["members"][0]["client"].as_str().unwrap();
     let taken = TcpListener::bind(client.strip_prefix("https://").unwrap()).unwrap();
-    refuses("for clients of eastus-0: it is in use by another program");
+    refuses("for clients of eastus-0: already in use by another process");
     drop(taken);
     let proxy = endpoints["regions"][0]["proxy"].as_str().unwrap();
     let taken = TcpListener::bind(proxy.strip_prefix("http://").unwrap()).unwrap();
-    refuses("for the proxy of eastus: it is in use by another program");
+    refuses("for the proxy of eastus: already in use by another process");
     drop(taken);
 
     let state = std::fs::read_to_string(cluster.path("orrery.json")).unwrap();

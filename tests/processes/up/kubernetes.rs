@@ -1,4 +1,4 @@
-//! A control plane on the cluster.
+//! Tests of `orrery up --kubernetes`.
 
 use std::{fs, io::Write, os::unix::fs::PermissionsExt, path::PathBuf};
 
@@ -14,7 +14,7 @@ use super::{Cluster, orrery, runs, text};
 const PROGRAMS: [&str; 5] =
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kwok", "kubectl"];
 
-/// The folder that KUBE_BIN names, or what tests/kubernetes/build.sh has built.
+/// Returns the directory in `KUBE_BIN`, or the one built by tests/kubernetes/build.sh.
 fn programs() -> Option<PathBuf> {
     let cached = || {
         let peers = PathBuf::from(std::env::var_os("HOME")?).join(".cache/orrery/peers");
@@ -25,14 +25,14 @@ fn programs() -> Option<PathBuf> {
     let named = std::env::var_os("KUBE_BIN").filter(|named| !named.is_empty()).map(PathBuf::from);
     let found = named.or_else(cached);
     if found.is_none() {
-        // Seen although the test passes, which captures what it prints.
-        let why = "no programs of Kubernetes: tests/kubernetes/build.sh makes them";
-        let _ = writeln!(std::io::stderr(), "SKIPPED a control plane on a cluster: {why}");
+        // Write to stderr directly, because a passing test's output is captured.
+        let why = "no Kubernetes binaries (run tests/kubernetes/build.sh)";
+        let _ = writeln!(std::io::stderr(), "SKIPPED control plane test: {why}");
     }
     found
 }
 
-/// A folder where each of Kubernetes' programs is a script.
+/// Returns a directory with a stub script for each Kubernetes binary.
 fn scripts(of: impl Fn(&str) -> &'static str) -> TempDir {
     let folder = TempDir::new().unwrap();
     for name in PROGRAMS {
@@ -55,7 +55,7 @@ fn programs_that_are_missing_are_named_before_anything_starts() {
     let named = folder.path().to_str().unwrap();
     let output = orrery(dir.path(), &["up", "--kubernetes", "--kubernetes-programs", named]);
     let expected =
-        format!("Error: up: --kubernetes-programs {named}: there is no kube-scheduler, kwok\n");
+        format!("Error: up: --kubernetes-programs {named}: missing kube-scheduler, kwok\n");
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(1), expected));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
@@ -71,15 +71,15 @@ fn an_api_server_that_cannot_start_is_quoted_and_leaves_nothing() {
         let output = orrery(cluster.dir.path(), &[&["up"], arguments, &programs].concat());
         let said = text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{said}");
-        let words = "kube-apiserver-eastus-0 ended at its start (exit status: 1): unknown flag: \
-                     --etcd-servers";
+        let words = "kube-apiserver-eastus-0 exited during startup (exit status: 1): unknown \
+             flag: --etcd-servers";
         assert!(said.contains(words), "{said}");
     };
     let cluster = Cluster { dir: TempDir::new().unwrap() };
     refused(&cluster, &[&["--port", "0"], &SMALL[..]].concat());
     assert_eq!(fs::read_dir(cluster.dir.path()).unwrap().count(), 0);
 
-    // A cluster that runs goes on, and is one without a control plane.
+    // An existing cluster keeps running, without a control plane.
     let cluster = Cluster::up(&SMALL);
     let (before, state) = (cluster.processes(), cluster.json("orrery.json"));
     refused(&cluster, &[]);
@@ -106,7 +106,7 @@ fn nodes_are_ready_and_the_control_plane_comes_back_and_goes() {
     let ready = ("eastus".into(), "ok".into(), "3 of 3 nodes are Ready".into());
     assert_eq!(nodes(), ready);
 
-    // Again: nothing is started that runs, and what does not is.
+    // A repeated `up` restarts only the stopped processes.
     let before = cluster.processes();
     let server = "kube-apiserver-eastus-0";
     kill(Pid::from_raw(before[server]), Signal::SIGKILL).unwrap();

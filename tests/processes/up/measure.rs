@@ -1,4 +1,4 @@
-//! Faults, and what clients are served meanwhile: on members of ours and on a real etcd's.
+//! Tests of `orrery chaos` and `orrery sla`, on Orrery and on etcd.
 
 use std::{
     io::{BufRead, BufReader, Lines},
@@ -14,10 +14,10 @@ use serde_json::Value;
 
 use super::{Cluster, command, etcd, orrery, runs, text};
 
-/// Near each other, so that little time is needed.
+/// Nearby regions, to keep the tests fast.
 const REGIONS: [&str; 2] = ["--regions", "eastus,eastus2,centralus"];
 
-/// Clients of all regions are asked for as long as the faults take, and then told what came of it.
+/// Runs `orrery sla` while injecting `faults`, and returns its JSON report.
 fn probes_during(cluster: &Cluster, faults: &[&[&str]]) -> Value {
     let mut sla = Command::new(testkit::orrery());
     sla.current_dir(cluster.dir.path()).args(["sla", "--for", "1h", "--rate", "20"]);
@@ -38,11 +38,11 @@ fn probes_during(cluster: &Cluster, faults: &[&[&str]]) -> Value {
     }
     let report: Value = serde_json::from_str(&read("json")).unwrap();
     let (run, kept) = (&report["run"], &report["consistency"]);
-    assert!(is_kept, "a promise was broken, or a write lost: {run} {kept}");
+    assert!(is_kept, "consistency violation or lost write: {run} {kept}");
     report
 }
 
-/// A drill of two faults that hit whoever leads.
+/// A drill of two faults that target the leader.
 const DRILL: [&str; 8] =
     ["drill", "--kinds", "kill,switch", "--faults", "2", "--leader", "--settle", "1s"];
 
@@ -67,7 +67,8 @@ fn a_report_says_what_faults_cost_clients() {
     check(&report, "Orrery ", &["eventual", "prefix", "session", "bounded", "strong"]);
 }
 
-/// Something is broken until `down` ends it: the tool that does it, and what else it says.
+/// Injects a fault that lasts until it is stopped. Returns the `chaos` process and its remaining
+/// output.
 pub(super) fn broken(cluster: &Cluster, fault: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
     let mut tool = command(cluster.dir.path(), &[&["chaos"], fault, &["--for", "1h"]].concat());
     let mut tool = tool.stdout(Stdio::piped()).spawn().unwrap();
@@ -76,7 +77,7 @@ pub(super) fn broken(cluster: &Cluster, fault: &[&str]) -> (Child, Lines<BufRead
     (tool, said)
 }
 
-/// The kinds that need no leader to be hit, each on its own.
+/// Runs each fault kind that does not need to take out the leader.
 #[test]
 fn what_is_broken_is_whole_afterwards() {
     let cluster = Cluster::up(&REGIONS);
@@ -90,11 +91,11 @@ fn what_is_broken_is_whole_afterwards() {
         let said = cluster.runs(&[&["chaos"], fault, &["--for", "500ms"]].concat());
         assert!(said.contains(", undone"), "{said}");
         let verified = cluster.runs(&["verify"]);
-        assert!(verified.contains("All is well."), "after {fault:?}: {verified}");
+        assert!(verified.contains("All checks passed."), "after {fault:?}: {verified}");
     }
 }
 
-/// Nobody is left to undo it but the tool that has asked for it, and the network is gone besides.
+/// With the injector and the WAN emulator killed, only the foreground command can undo the fault.
 #[test]
 fn what_is_broken_is_undone_also_when_whoever_did_it_is_killed() {
     let cluster = Cluster::up(&REGIONS);
@@ -105,7 +106,7 @@ fn what_is_broken_is_undone_also_when_whoever_did_it_is_killed() {
         kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     }
     assert!(!losing.wait().unwrap().success());
-    // Whoever is told to stop finds no network either.
+    // The fault is also undone on SIGTERM while the WAN emulator is down.
     let (mut killing, mut said) = broken(&cluster, &["kill", "eastus2-0"]);
     let network = cluster.processes()["wan"];
     kill(Pid::from_raw(network), Signal::SIGKILL).unwrap();
@@ -116,10 +117,10 @@ fn what_is_broken_is_undone_also_when_whoever_did_it_is_killed() {
     assert!(said.next().unwrap().unwrap().contains("undone"));
     assert!(killing.wait().unwrap().success());
     let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All is well."), "{verified}");
+    assert!(verified.contains("All checks passed."), "{verified}");
 }
 
-/// Nobody at all is left to undo it.
+/// Both the foreground command and the injector are killed.
 #[test]
 fn what_is_broken_for_good_is_undone_by_the_next_up() {
     let cluster = Cluster::up(&REGIONS);
@@ -134,10 +135,10 @@ fn what_is_broken_for_good_is_undone_by_the_next_up() {
     }
     cluster.runs(&["up"]);
     let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All is well."), "{verified}");
+    assert!(verified.contains("All checks passed."), "{verified}");
 }
 
-/// As when a new release is installed meanwhile.
+/// Simulates an upgrade during the fault.
 #[test]
 fn what_is_broken_is_undone_also_when_the_program_was_replaced() {
     let cluster = Cluster::up(&REGIONS);
@@ -154,7 +155,7 @@ fn what_is_broken_is_undone_also_when_the_program_was_replaced() {
     assert!(runs(cluster.processes()["eastus2-0"]));
 }
 
-/// Whoever undoes a fault would start again what `down` has ended.
+/// Otherwise, undoing the fault would restart a member that `down` has stopped.
 #[test]
 fn down_ends_faults_too_and_one_more_fault_would_leave_no_majority() {
     let cluster = Cluster::up(&REGIONS);
@@ -169,7 +170,7 @@ fn down_ends_faults_too_and_one_more_fault_would_leave_no_majority() {
     assert!(processes.values().all(|pid| !runs(*pid)), "{processes:?}");
 }
 
-/// The first member accepts connections and says nothing.
+/// The first member accepts connections but never responds.
 #[test]
 fn a_member_that_hangs_keeps_nobody_from_looking_at_regions() {
     let cluster = Cluster::up(&REGIONS);
@@ -185,13 +186,13 @@ fn members_may_be_an_etcds() {
     let Some(program) = etcd::program("etcd") else { return };
     let cluster = Cluster::up(&[&REGIONS[..], &["--server", program.to_str().unwrap()]].concat());
     let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All is well."), "{verified}");
+    assert!(verified.contains("All checks passed."), "{verified}");
     let report = probes_during(&cluster, &[&["switch", "centralus"], &DRILL]);
     check(&report, "etcd 3.", &["prefix", "strong"]);
     let refused = orrery(cluster.dir.path(), &["sla", "--levels", "strong,bounded"]);
     assert!(text(&refused.stderr).contains("--levels bounded: members that are no Orrery"));
-    // It is still an etcd's cluster when nothing is said of it.
+    // The cluster still runs etcd when `--server` is omitted.
     cluster.runs(&["down", "--keep-data"]);
     cluster.runs(&["up"]);
-    assert!(cluster.runs(&["verify"]).contains("All is well."));
+    assert!(cluster.runs(&["verify"]).contains("All checks passed."));
 }

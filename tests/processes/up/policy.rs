@@ -1,4 +1,4 @@
-//! An account whose clients are content with less than the newest state.
+//! Tests a cluster whose default consistency level is weaker than strong.
 
 use base::proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use tempfile::TempDir;
@@ -7,7 +7,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
 use super::Cluster;
 
-/// What Cosmos DB gave to the accounts of its etcd API.
+/// The consistency policy that Cosmos DB used for its etcd API.
 const MODEL: &str = r#"{"apiVersion": "vlabs", "properties": {
     "masterProfile": {"count": 1, "dnsPrefix": "p", "cosmosEtcd": true},
     "databaseAccount": {
@@ -19,7 +19,7 @@ const MODEL: &str = r#"{"apiVersion": "vlabs", "properties": {
             "defaultConsistencyLevel": "BoundedStaleness",
             "maxStalenessPrefix": 100, "maxIntervalInSeconds": 5}}}}"#;
 
-/// Whether a read that asks for nothing is told how fresh the answer is: only weak ones are.
+/// Returns true if a default read has freshness metadata, which only weak reads get.
 async fn is_weak(cluster: &Cluster, client: &str) -> bool {
     let read = |name: String| std::fs::read(cluster.path(&name)).unwrap();
     let (cert, key) = (read(format!("{client}.crt")), read(format!("{client}.key")));
@@ -43,9 +43,9 @@ fn reads_are_weaker_where_the_account_says_so_but_not_for_who_must_see_all() {
     let runtime = Runtime::new().unwrap();
     assert!(runtime.block_on(is_weak(&cluster, "etcdclient")));
     assert!(!runtime.block_on(is_weak(&cluster, "strongclient")));
-    // These take an answer that misses something for a fault.
+    // `verify` and `sla` treat stale reads as failures, so they need the strong client.
     let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All is well."), "{verified}");
+    assert!(verified.contains("All checks passed."), "{verified}");
     let probed = cluster.runs(&["sla", "--for", "3s", "--rate", "50"]);
     for level in ["eventual", "prefix", "session", "bounded", "strong"] {
         assert!(probed.contains(&format!("{level}: 0 of ")), "{probed}");

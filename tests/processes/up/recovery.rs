@@ -1,4 +1,4 @@
-//! What `orrery up` makes of a cluster that went on without some of its members.
+//! Tests `orrery up` after a forced recovery.
 
 use std::{
     thread::sleep,
@@ -12,10 +12,10 @@ use nix::{
 
 use super::{Cluster, REGIONS, orrery, runs};
 
-/// Longer than an election takes on a busy machine.
+/// Allows for an election on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Two of three regions are lost, and the third was told to go on without them.
+/// Two of three regions are lost, and the third is force-recovered.
 #[test]
 fn those_who_were_given_up_join_anew() {
     let cluster = Cluster::up(&["--regions", &REGIONS.join(",")]);
@@ -27,18 +27,18 @@ fn those_who_were_given_up_join_anew() {
     while lost.iter().any(|name| runs(before[*name])) {
         sleep(Duration::from_millis(5));
     }
-    // Refused until the loss of the leader is noticed.
+    // Rejected until the survivor detects the loss of the leader.
     let begun = Instant::now();
     let recover = ["region", "force-recover", "--accept-data-loss"];
     while !orrery(cluster.dir.path(), &recover).status.success() {
         assert!(begun.elapsed() < PATIENCE, "{:?}", orrery(cluster.dir.path(), &recover));
         sleep(Duration::from_millis(100));
     }
-    // Also when nobody is left who could say it.
+    // Eviction must be detected from disk, with no member running.
     cluster.runs(&["down", "--keep-data"]);
     cluster.runs(&["up"]);
     let verified = cluster.runs(&["verify"]);
-    assert!(verified.contains("All is well."), "{verified}");
+    assert!(verified.contains("All checks passed."), "{verified}");
     let now = cluster.processes();
     for name in lost {
         assert!(runs(now[name]), "{name}");

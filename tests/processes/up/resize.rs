@@ -1,4 +1,4 @@
-//! A cluster that runs becomes larger and smaller again, while clients go on.
+//! Tests of growing and shrinking a running cluster under load.
 
 use std::{
     process::Stdio,
@@ -18,14 +18,14 @@ use tokio::{runtime::Runtime, task::JoinHandle};
 
 use super::{Cluster, command, orrery, runs, text};
 
-/// A client that tries again gives up after that long, on a machine with much else to do.
+/// Total retry time for one write, allowing for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long one attempt may take.
+/// Timeout for one attempt.
 const ATTEMPT: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    /// A client of one member.
+    /// Connects to one member.
     async fn client(&self, url: String) -> Option<Client> {
         let read = |name: &str| std::fs::read(self.path(name)).unwrap();
         let identity = Identity::from_pem(read("etcdclient.crt"), read("etcdclient.key"));
@@ -35,7 +35,7 @@ impl Cluster {
         tokio::time::timeout(ATTEMPT, connecting).await.ok()?.ok()
     }
 
-    /// Where clients reach the members that there are now.
+    /// Returns the client URLs of the current members.
     fn urls(&self) -> Vec<String> {
         let endpoints = self.json("endpoints.json");
         let members = endpoints["members"].as_array().unwrap().iter();
@@ -47,7 +47,7 @@ impl Cluster {
     }
 }
 
-/// Writes one key after the other, each until it is taken, through whichever member takes it.
+/// Writes keys sequentially, retrying each on other members until it succeeds.
 struct Writer {
     stop: Arc<AtomicBool>,
     written: Arc<AtomicU64>,
@@ -61,7 +61,7 @@ impl Writer {
         Writer { stop, written, task }
     }
 
-    /// How many there are, and how long the slowest took.
+    /// Stops writing. Returns the number of keys and the highest latency.
     fn finish(self, runtime: &Runtime) -> (u64, Duration) {
         self.stop.store(true, Relaxed);
         let slowest = runtime.block_on(self.task).unwrap();
@@ -86,7 +86,7 @@ async fn write(cluster: Arc<Cluster>, stop: Arc<AtomicBool>, written: Arc<Atomic
                 }
                 client = None;
             }
-            assert!(begun.elapsed() < PATIENCE, "{key} was not taken within {PATIENCE:?}");
+            assert!(begun.elapsed() < PATIENCE, "{key} not written within {PATIENCE:?}");
         }
         written.fetch_add(1, Relaxed);
         slowest = slowest.max(begun.elapsed());
@@ -96,7 +96,7 @@ async fn write(cluster: Arc<Cluster>, stop: Arc<AtomicBool>, written: Arc<Atomic
 
 const THREE: &str = "eastus,eastus2,centralus";
 
-/// From three members to five and back; on the way a run is killed, and the next one finishes it.
+/// Also kills `orrery up` mid-change, and checks that the next run resumes it.
 #[test]
 fn three_members_become_five_and_three_again_under_load() {
     let runtime = Runtime::new().unwrap();
@@ -107,7 +107,7 @@ fn three_members_become_five_and_three_again_under_load() {
     let five = ["up", "--regions", "eastus,eastus2,centralus,westus2,northeurope"];
     let mut killed = command(cluster.dir.path(), &five).stderr(Stdio::null()).spawn().unwrap();
     while !cluster.path("data/westus2-0").exists() {
-        assert!(killed.try_wait().unwrap().is_none(), "it should be at work");
+        assert!(killed.try_wait().unwrap().is_none(), "orrery up exited early");
         std::thread::sleep(Duration::from_millis(10));
     }
     killed.kill().unwrap();
@@ -116,17 +116,17 @@ fn three_members_become_five_and_three_again_under_load() {
     let names = ["centralus-0", "eastus-0", "eastus2-0", "northeurope-0", "westus2-0"];
     assert_eq!(cluster.names(), names);
     let report = cluster.runs(&["verify"]);
-    assert!(report.contains("All is well."), "{report}");
+    assert!(report.contains("All checks passed."), "{report}");
     let locations = &cluster.json("apimodel.json")["properties"]["databaseAccount"]["locations"];
     assert_eq!(locations[4]["locationName"], "northeurope");
 
     let now = cluster.processes();
     cluster.runs(&["up", "--regions", THREE]);
-    assert_eq!(cluster.processes(), before, "who stays was disturbed");
+    assert_eq!(cluster.processes(), before, "remaining members were restarted");
     assert!(now.iter().all(|(name, pid)| runs(*pid) == before.contains_key(name)));
     assert!(!cluster.path("data/westus2-0").exists() && !cluster.path("etcdpeer3.crt").exists());
     let report = cluster.runs(&["verify"]);
-    assert!(report.contains("All is well."), "{report}");
+    assert!(report.contains("All checks passed."), "{report}");
 
     let (written, slowest) = writer.finish(&runtime);
     println!("{written} writes, the slowest in {slowest:?}");
@@ -149,12 +149,12 @@ fn a_change_that_cannot_be_is_refused_and_nothing_happens() {
         assert_eq!((cluster.processes(), cluster.json("orrery.json")), before);
         said.lines().count()
     };
-    assert_eq!(refuses(&["--dns-prefix", "other"], "can't become other"), 1);
+    assert_eq!(refuses(&["--dns-prefix", "other"], "cannot rename cluster orrery to other"), 1);
     assert_eq!(refuses(&["--regions", "eastus,eastus2"], "two regions only"), 1);
-    assert_eq!(refuses(&["--regions", "eastus,atlantis,centralus"], "is not known"), 1);
+    assert_eq!(refuses(&["--regions", "eastus,atlantis,centralus"], "unknown region"), 1);
 }
 
-/// The one that is to stay hangs, and the other two are a majority only as long as they are there.
+/// The only remaining member is paused, so removing the other two would lose quorum.
 #[test]
 fn a_change_that_would_leave_no_majority_is_refused() {
     let cluster = Cluster::up(&["--regions", "eastus"]);
@@ -164,7 +164,7 @@ fn a_change_that_would_leave_no_majority_is_refused() {
     let refused = orrery(cluster.dir.path(), &["up", "--members-per-region", "1"]);
     signal(Signal::SIGCONT);
     assert!(
-        text(&refused.stderr).contains("no majority: eastus-0 can't be reached"),
+        text(&refused.stderr).contains("not a quorum: cannot reach eastus-0"),
         "{refused:?}"
     );
     assert_eq!((cluster.processes(), cluster.json("orrery.json")), before);

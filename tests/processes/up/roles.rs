@@ -1,4 +1,4 @@
-//! Regions whose members only read, and one whose member only votes.
+//! Tests of `orrery up` with read regions and a witness.
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Cluster, command, measure::broken, orrery, text};
 
-/// Roles by name, as the cluster knows them.
+/// Returns each member's name and role, as the cluster reports them.
 fn roles(cluster: &Cluster) -> Vec<(String, String)> {
     let list = cluster.runs(&["region", "list", "-w", "json"]);
     let list: Value = serde_json::from_str(&list).unwrap();
@@ -23,7 +23,7 @@ fn check(cluster: &Cluster, expected: &[(&str, &str)]) {
     let owned = |(name, role): &(&str, &str)| ((*name).to_owned(), (*role).to_owned());
     assert_eq!(roles(cluster), expected.iter().map(owned).collect::<Vec<_>>());
     let report = cluster.runs(&["verify"]);
-    assert!(report.contains("All is well."), "{report}");
+    assert!(report.contains("All checks passed."), "{report}");
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_region_that_reads_comes_and_goes() {
     check(&cluster, &[("eastus-0", "voter")]);
 }
 
-/// The loss of either region with data leaves the other one and the witness, which are a majority.
+/// After the loss of either data region, the other one and the witness form a quorum.
 #[test]
 fn two_regions_and_a_witness_outlive_the_loss_of_one() {
     let cluster = Cluster::up(&["--regions", "eastus,eastus2", "--witness", "centralus"]);
@@ -50,7 +50,7 @@ fn two_regions_and_a_witness_outlive_the_loss_of_one() {
 
     let lost = cluster.runs(&["chaos", "lose-region", "eastus", "--for", "1s"]);
     assert!(lost.contains("region lost: eastus, undone"), "{lost}");
-    // Another one starts what was killed and returns when writes work.
+    // `up` restarts the killed processes and waits until writes succeed.
     cluster.runs(&["up"]);
     check(&cluster, &expected);
 }
@@ -60,7 +60,7 @@ fn containers_need_an_engine() {
     let dir = tempfile::TempDir::new().unwrap();
     let output =
         command(dir.path(), &["up", "--compose"]).env("PATH", "/nowhere").output().unwrap();
-    let said = "Error: up: --compose needs an engine: there is no docker\n";
+    let said = "Error: up: --compose requires Docker: there is no docker\n";
     assert_eq!((output.status.code(), text(&output.stderr).as_str()), (Some(1), said));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

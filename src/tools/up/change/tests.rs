@@ -1,4 +1,4 @@
-//! Plans that follow each other on one cluster.
+//! Tests for applying successive plans to one cluster.
 
 use clap::Parser;
 use serde_json::json;
@@ -53,7 +53,7 @@ fn who_stays_keeps_ports_and_certificate_through_a_change_and_back() {
     assert_eq!(both.joining, ["uksouth-0", "centralus-0"]);
     assert_eq!(both.ports.members[..3], three.ports.members);
     assert_eq!(both.steady_regions(), three.plan.regions());
-    assert_eq!(both.endpoints("uksouth").len(), 3, "who joins serves nobody yet");
+    assert_eq!(both.endpoints("uksouth").len(), 3, "joining members have no endpoints");
 
     let joined = State { joining: Vec::new(), ..both.clone() };
     let changed = joined.changed();
@@ -99,7 +99,7 @@ fn a_change_may_be_changed_before_it_is_finished() {
     assert!(all.change.as_ref().unwrap().moves_locations);
     let never = all.without("uksouth-0");
     assert_eq!(never.joining, ["centralus-0"]);
-    // The account is told when its regions change, not when members do.
+    // The region policy is updated only when regions change, not when members do.
     let more = plan("--members-per-region 2", Some(&three.plan));
     assert!(!three.towards(&more, Some(0)).unwrap().change.unwrap().moves_locations);
 }
@@ -113,19 +113,19 @@ fn what_cannot_be_changed_is_refused_in_one_line() {
         assert!(error.contains(words) && !error.contains('\n'), "{error}");
     }
     let renamed = plan("--dns-prefix demo", Some(&three.plan));
-    check(&three, &renamed, "the cluster there is orrery, and can't become demo");
+    check(&three, &renamed, "cannot rename cluster orrery to demo");
     let theirs = Plan { server: Some("etcd".into()), ..three.plan.clone() };
-    check(&three, &theirs, "--server can't be changed");
+    check(&three, &theirs, "cannot change --server");
     let text = r#"{"names":["eastus","westeurope"],"milliseconds":[[1,12],[12,1]]}"#;
     let matrix = crate::wan::matrix::Matrix::parse(text).unwrap();
     let other = Plan { matrix, ..three.plan.clone() };
     let words =
-        "the matrix says 12 ms between eastus and westeurope, and the cluster runs with 84 ms";
+        "the matrix has 12 ms between eastus and westeurope, but the cluster uses 84 ms";
     check(&three, &other, words);
     let mut other = three.plan.clone();
     other.account.consistency_policy.default_consistency_level =
         super::super::account::Level::Session;
-    check(&three, &other, "consistencyPolicy can't be changed");
+    check(&three, &other, "cannot change consistencyPolicy");
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn a_change_keeps_a_majority_of_members_that_take_part() {
     check(five, three, &[], None);
     check(five, three, &["uksouth-0", "centralus-0"], None);
     check(five, three, &["eastus-0"], None);
-    let words = "1 of the 3 members that are to stay would take part, no majority: eastus-0, \
-                 japaneast-0 can't be reached";
+    let words = "1 of the 3 remaining voters would be available, which is not a quorum: cannot \
+         reach eastus-0, japaneast-0";
     check(five, three, &["eastus-0", "japaneast-0"], Some(words));
     check(three, five, &["eastus-0"], None);
 }

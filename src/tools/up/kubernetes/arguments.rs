@@ -1,4 +1,4 @@
-//! What each program of a control plane is called with.
+//! Command-line arguments of the control plane components.
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -8,16 +8,16 @@ use crate::{
     supervisor,
 };
 
-/// Addresses that API servers advertise: loopback is refused, and nothing connects to these.
+/// Subnet that API servers advertise, because they reject loopback. Nothing connects to it.
 const ADVERTISED: &str = "192.0.2";
 
-/// The certificate of API servers, whose key signs the tokens of service accounts too.
+/// Name of the API server certificate. Its key also signs service account tokens.
 const API_SERVER: &str = "apiserver";
 
-/// When another kwok takes over a node whose own is gone; Kubernetes gives the node up after 50 s.
+/// Time until the standby kwok takes over a node. Kubernetes declares a node lost after 50 s.
 const NODE_LEASE_SECS: u32 = 20;
 
-/// The arguments that have this program keep that one running.
+/// Returns the `orrery` arguments that run `component` under the supervisor.
 pub(super) fn of(
     output: &Output,
     state: &State,
@@ -58,15 +58,15 @@ pub(super) fn of(
 
 type Flags = Vec<(&'static str, OsString)>;
 
-/// API servers take the machine's name for their own, so several on one machine log that each takes
-/// a lease from the others. Nothing reads that lease.
+/// Returns the API server flags. API servers identify themselves by hostname, so several on one
+/// machine log that they take a lease from each other. This is harmless: nothing reads that lease.
 fn api_server(
     output: &Output,
     state: &State,
     plane: &Plane,
     Component { master, .. }: Component<'_>,
 ) -> Flags {
-    // Clients of etcd go to all endpoints in turn, so there is none of another region.
+    // etcd clients round-robin over their endpoints, so list only the local region's.
     let endpoints = state.endpoints(&master.region);
     let own = endpoints.into_iter().filter(|endpoint| endpoint.member_region == master.region);
     let own = own.map(|endpoint| endpoint.url).collect::<Vec<_>>().join(",");
@@ -83,7 +83,7 @@ fn api_server(
         ("tls-private-key-file", key(output, API_SERVER)),
         ("client-ca-file", certificate(output, "ca")),
         ("authorization-mode", "Node,RBAC".into()),
-        // The certificate has the first address of it.
+        // The certificate covers the first address of this range.
         ("service-cluster-ip-range", "10.0.0.0/16".into()),
         ("service-account-issuer", "https://kubernetes.default.svc".into()),
         ("service-account-key-file", certificate(output, API_SERVER)),
@@ -92,7 +92,7 @@ fn api_server(
     ]
 }
 
-/// How the others reach the API server on their master.
+/// Returns the flags that connect a component to its master's API server.
 fn client(output: &Output, Component { master, .. }: Component<'_>) -> Flags {
     let kubeconfig = output.path(files::kubeconfig(&master.region));
     vec![("kubeconfig", kubeconfig.into()), ("master", master.url().into())]

@@ -1,4 +1,4 @@
-//! Kubernetes' programs, which are not ours and may not be there.
+//! Locates the Kubernetes binaries, which are installed separately and may be missing.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ impl Program {
         Program::Kubectl,
     ];
 
-    /// What runs next to an API server.
+    /// Components that run alongside an API server.
     pub(super) const CONTROLLERS: [Program; 3] =
         [Program::ControllerManager, Program::Scheduler, Program::Kwok];
 
@@ -49,15 +49,15 @@ impl Program {
     }
 }
 
-/// Where each of them is.
+/// The path of each binary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Programs(BTreeMap<Program, PathBuf>);
 
 impl Programs {
-    /// In that folder, or on the path.
+    /// Looks up all binaries in `dir`, or on `PATH` if `dir` is `None`.
     ///
     /// # Errors
-    /// Names all that are missing.
+    /// Fails with a list of all missing binaries.
     pub(super) fn find(folder: Option<&Path>) -> anyhow::Result<Programs> {
         let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
         for program in Program::ALL {
@@ -72,11 +72,11 @@ impl Programs {
         match folder {
             _ if missing.is_empty() => Ok(Programs(found)),
             Some(folder) => {
-                bail!("--kubernetes-programs {}: there is no {missing}", folder.display())
+                bail!("--kubernetes-programs {}: missing {missing}", folder.display())
             }
             None => bail!(
-                "--kubernetes needs programs that are not on the PATH: {missing}; \
-                 --kubernetes-programs DIR says where they are"
+                "--kubernetes needs binaries that are not on the PATH: {missing}; set their \
+                 location with --kubernetes-programs DIR"
             ),
         }
     }
@@ -89,7 +89,7 @@ impl Programs {
         self.0.get(&program).map_or(Path::new(program.name()), PathBuf::as_path)
     }
 
-    /// As a person can call it: by its name if that is enough.
+    /// Returns the `kubectl` command to show the user: the bare name if `PATH` resolves it.
     pub(super) fn kubectl(&self) -> &Path {
         let (name, path) = (Path::new(Program::Kubectl.name()), self.path(Program::Kubectl));
         if find_program(name).is_some_and(|found| found == path) { name } else { path }
@@ -116,7 +116,7 @@ mod tests {
         }
         add("kwok", 0o644);
         let error = find().unwrap_err().to_string();
-        assert!(error.ends_with(": there is no kube-controller-manager, kwok"), "{error}");
+        assert!(error.ends_with(": missing kube-controller-manager, kwok"), "{error}");
         for name in ["kube-controller-manager", "kwok"] {
             add(name, 0o755);
         }

@@ -1,4 +1,4 @@
-//! What a control plane and its clients need besides certificates.
+//! Kubeconfig and kwok configuration files.
 
 use std::{fs, io, path::PathBuf};
 
@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use super::{Master, Plane};
 use crate::cluster_dir::{KUBECONFIG, KUBERNETES, Output, State};
 
-/// Its name in the directory.
+/// Path of the kwok configuration, relative to the cluster directory.
 pub(super) const KWOK: &str = "kubernetes/kwok.yaml";
 
-/// What kwok does in a kubelet's place.
+/// The kwok stages that simulate a kubelet.
 const STAGES: &str = include_str!("../../../../deploy/kubernetes/kwok.yaml");
 
-/// Where a region's clients find their API server, by aks-engine's name.
+/// Returns the relative path of a region's kubeconfig, named as in aks-engine.
 pub(crate) fn kubeconfig(region: &str) -> PathBuf {
     PathBuf::from(KUBECONFIG).join(format!("kubeconfig.{region}.json"))
 }
@@ -34,7 +34,8 @@ pub(super) fn write(output: &Output, state: &State, plane: &Plane) -> anyhow::Re
     Ok(())
 }
 
-/// A context for each API server, the first one current. Paths are relative to the file.
+/// Builds a kubeconfig with one context per API server; the first is current. Paths are relative to
+/// the file.
 fn content(cluster: &str, masters: &[&Master]) -> Value {
     let name = |master: &Master| format!("{cluster}-{}", master.name);
     let admin = format!("{cluster}-admin");
@@ -61,7 +62,7 @@ fn content(cluster: &str, masters: &[&Master]) -> Value {
     })
 }
 
-/// Removes the clients' files of regions that no longer have an API server.
+/// Removes the kubeconfigs of regions that no longer have an API server.
 pub(super) fn forget(output: &Output, before: &Plane, now: &Plane) -> anyhow::Result<()> {
     let is_there = |region: &str| now.masters.iter().any(|master| master.region == region);
     before.masters.iter().filter(|master| !is_there(&master.region)).try_for_each(|master| {
@@ -70,7 +71,7 @@ pub(super) fn forget(output: &Output, before: &Plane, now: &Plane) -> anyhow::Re
     })
 }
 
-/// Removes all of it that is there.
+/// Removes all control plane files.
 pub(crate) fn remove(output: &Output, state: &State) -> anyhow::Result<()> {
     let Some(plane) = &state.kubernetes else { return Ok(()) };
     let folder = output.path(KUBERNETES);
@@ -79,7 +80,7 @@ pub(crate) fn remove(output: &Output, state: &State) -> anyhow::Result<()> {
         let file = output.path(kubeconfig(&master.region));
         gone(fs::remove_file(&file)).with_context(|| file.display().to_string())?;
     }
-    // There may be other files in it.
+    // The directory may contain the user's own files.
     let _ = fs::remove_dir(output.path(KUBECONFIG));
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! `agentPoolProfiles`: which nodes there are. A machine's size and the like mean nothing for nodes
-//! without machines.
+//! Node pools from `agentPoolProfiles`. VM size and similar fields are ignored because nodes are
+//! simulated.
 
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
@@ -13,13 +13,13 @@ use base::region;
 
 const PROFILES: &str = "agentPoolProfiles";
 
-/// How many nodes a cluster has if none are described.
+/// Node count if the API model defines no pools.
 const NODES: u64 = 3;
 
-/// As many as Kubernetes is made for.
+/// The largest cluster that Kubernetes supports.
 const NODES_MAX: u64 = 5000;
 
-/// The longest name, less a number after it.
+/// Maximum length of a pool name, leaving space for the node number.
 const NAME_LENGTH_MAX: usize = 58;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +29,12 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Names of its nodes.
+    /// Returns the node names.
     pub(super) fn nodes(&self) -> impl Iterator<Item = String> {
         (0..self.count).map(|number| format!("{}-{number}", self.name))
     }
 
-    /// A node as Kubernetes is told of it, with the labels that aks-engine's had.
+    /// Returns a Node manifest with aks-engine's labels.
     pub(super) fn node(&self, name: &str) -> Value {
         let labels = json!({
             "agentpool": self.name,
@@ -49,7 +49,7 @@ pub(super) fn are_described(document: &Value) -> bool {
     document["properties"].get(PROFILES).is_some()
 }
 
-/// The pools that are described, or the default one.
+/// Parses the pools in `document`, or returns the default pool if there are none.
 pub(super) fn of(document: &Value, log: &Log) -> anyhow::Result<Vec<Pool>> {
     let Some(profiles) = document["properties"].get(PROFILES) else {
         return Ok(vec![Pool { name: "agent".to_owned(), count: NODES }]);
@@ -64,20 +64,20 @@ pub(super) fn of(document: &Value, log: &Log) -> anyhow::Result<Vec<Pool>> {
         let is_label = region::is_name(name) && !name.starts_with('-');
         ensure!(
             is_label && name.len() <= NAME_LENGTH_MAX,
-            "{at}.name {name:?}: {}, not - at its start, at most {NAME_LENGTH_MAX}",
+            "{at}.name {name:?}: {}, no leading -, at most {NAME_LENGTH_MAX} characters",
             region::NAME_RULE
         );
         ensure!(pools.iter().all(|pool| pool.name != name), "{at}.name: {name} is listed twice");
         let count = number_at(profile, &at, "count")?.ok_or_else(|| missing("count"))?;
         pools.push(Pool { name: name.to_owned(), count });
         for other in profile.keys().filter(|key| !["name", "count"].contains(&key.as_str())) {
-            log.warn(&format!("apimodel: {at}.{other} has no meaning here"));
+            log.warn(&format!("apimodel: {at}.{other} is ignored"));
         }
     }
     let nodes = pools.iter().fold(0, |sum: u64, pool| sum.saturating_add(pool.count));
     ensure!(
         (1..=NODES_MAX).contains(&nodes),
-        "{PROFILES}: {nodes} nodes, and there can be 1 to {NODES_MAX}"
+        "{PROFILES}: expected 1 to {NODES_MAX} nodes, found {nodes}"
     );
     Ok(pools)
 }
@@ -117,7 +117,7 @@ mod tests {
         check(json!([{"name": "a", "count": "many"}]), many);
         let twice = json!([{"name": "a", "count": 1}, {"name": "a", "count": 1}]);
         check(twice, "agentPoolProfiles[1].name: a is listed twice");
-        check(json!([]), "agentPoolProfiles: 0 nodes, and there can be 1 to 5000");
+        check(json!([]), "agentPoolProfiles: expected 1 to 5000 nodes, found 0");
         check(json!([{"name": "a", "count": u64::MAX}, {"name": "b", "count": 1}]), PROFILES);
     }
 }

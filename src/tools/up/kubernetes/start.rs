@@ -1,4 +1,4 @@
-//! Starting a control plane, and waiting until its nodes are Ready.
+//! Starts the control plane and waits until its nodes are Ready.
 
 use std::{collections::BTreeMap, iter, process::Child, time::Duration};
 
@@ -17,27 +17,26 @@ use crate::{
     up::{launch::last_words, log::Log},
 };
 
-/// How long API servers may take, and how long nodes: both are slow on a machine with much else to
-/// do.
+/// Readiness timeout, applied separately to API servers and nodes. Both are slow on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// Between two questions, each of which is a process.
+/// Interval between readiness checks. Each check spawns `kubectl`.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Whether an API server serves. It is ready when it has made the default roles, or has looked at
-/// each of them, which takes half a minute where every look crosses an ocean.
+/// API server readiness probe. It passes only once every default RBAC role has been created or
+/// checked, which takes about 30 s at intercontinental latency.
 const READY: &str = "/readyz";
 const READY_BUT_FOR_ROLES: &str = "/readyz?exclude=poststarthook/rbac/bootstrap-roles";
 
-/// Starts what does not run, in the order of dependencies, and waits for all of it. What has been
-/// started is ended again when that fails.
+/// Starts the stopped components in dependency order and waits until they are ready. On failure,
+/// stops the ones it started.
 pub(super) async fn start(
     output: &Output,
     state: &State,
     plane: &Plane,
     log: &Log,
 ) -> anyhow::Result<()> {
-    // What was there before has filled the storage already.
+    // A previous run has already created the default roles.
     let question = if output.path(files::KWOK).exists() { READY_BUT_FOR_ROLES } else { READY };
     files::write(output, state, plane)?;
     let regions: Vec<&str> = plane.masters.iter().map(|master| master.region.as_str()).collect();
@@ -45,7 +44,7 @@ pub(super) async fn start(
     let Some((first, others)) = plane.masters.split_first() else { return Ok(()) };
     let mut started = Vec::new();
     let all_is_ready = async {
-        // The first one fills an empty storage, which others would do at the same time.
+        // Start one API server first, so that they do not all initialize storage concurrently.
         let server = Component { program: Program::ApiServer, master: first };
         start_all(output, state, plane, iter::once(server), &mut started)?;
         let serving = serves(output, state, first, question);
@@ -64,7 +63,7 @@ pub(super) async fn start(
     outcome
 }
 
-/// Starts those that are meant and do not run, and waits for nothing.
+/// Starts the stopped components that match `filter`, without waiting for them.
 pub(crate) fn start_missing(
     output: &Output,
     state: &State,
@@ -95,7 +94,7 @@ fn start_all<'a>(
     Ok(())
 }
 
-/// Waits for something, unless one of these ends.
+/// Awaits `ready`, but fails as soon as one of the `started` processes exits.
 async fn unless_one_ends<T>(
     output: &Output,
     started: &mut [(String, Child)],
@@ -106,7 +105,7 @@ async fn unless_one_ends<T>(
             for (name, child) in started.iter_mut() {
                 if let Some(status) = child.try_wait()? {
                     let said = last_words(&output.log(name));
-                    bail!("{name} ended at its start ({status}): {said}");
+                    bail!("{name} exited during startup ({status}): {said}");
                 }
             }
             sleep(PAUSE).await;
@@ -129,7 +128,7 @@ async fn serves(
     ready.map(drop).with_context(|| format!("the API server of {} is not ready", master.region))
 }
 
-/// Makes the nodes that are missing, and waits for all; returns how many there are.
+/// Creates missing nodes and waits until all are Ready. Returns the node count.
 async fn nodes(
     output: &Output,
     state: &State,
@@ -150,7 +149,7 @@ async fn nodes(
         }
         let ready = wanted().filter(|(_, name)| found.get(name.as_str()) == Some(&true)).count();
         let count = wanted().count();
-        ensure!(ready == count, "{ready} of {count} are");
+        ensure!(ready == count, "{ready} of {count} ready");
         Ok(count)
     };
     until(all_are_ready).await.context("not all nodes are Ready")
@@ -161,7 +160,7 @@ fn kubectl(output: &Output, state: &State, master: &Master) -> Kubectl {
     Kubectl::new(output, state, &kubeconfig).at(master.url())
 }
 
-/// Tries again and again until [`PATIENCE`] is over.
+/// Retries `attempt` until it succeeds or [`READY_TIMEOUT`] elapses.
 async fn until<T>(attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let deadline = Instant::now() + PATIENCE;
     loop {

@@ -1,4 +1,4 @@
-//! Files as people have them, and what is said of those that are wrong.
+//! Tests for parsing real-world API models and for the errors on invalid ones.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn the_articles_file_means_what_it_meant() {
     assert_eq!((model.dns_prefix, model.api_servers, model.account), (None, Some(1), None));
     let meaningless =
         ["linuxProfile", "orchestratorProfile.kubernetesConfig", "masterProfile.vmSize"];
-    let expected = meaningless.map(|at| format!("apimodel: {at} has no meaning here"));
+    let expected = meaningless.map(|at| format!("apimodel: {at} is ignored"));
     assert_eq!(model.warnings, expected);
 }
 
@@ -39,7 +39,7 @@ fn an_account_is_described_as_arm_describes_it() {
     assert_eq!((model.dns_prefix.as_deref(), model.api_servers), (Some("p"), Some(3)));
     let meaningless =
         ["databaseAccount.capabilities", "databaseAccount.locations[0].isZoneRedundant"];
-    let expected = meaningless.map(|at| format!("apimodel: {at} has no meaning here"));
+    let expected = meaningless.map(|at| format!("apimodel: {at} is ignored"));
     assert_eq!(model.warnings, expected);
     let filled_in = model.filled_in("p", 3, account).to_string();
     let again = Model::parse(&filled_in).unwrap();
@@ -59,7 +59,7 @@ fn what_is_null_is_not_there() {
     assert_eq!((model.dns_prefix, model.location, model.api_servers), (None, None, None));
 }
 
-/// An account that is overlooked would make another cluster than was asked for.
+/// Ignoring a misplaced account would create a different cluster than requested.
 #[test]
 fn an_account_in_the_wrong_place_is_refused_and_told_the_right_one() {
     #[track_caller]
@@ -69,7 +69,7 @@ fn an_account_in_the_wrong_place_is_refused_and_told_the_right_one() {
                 "properties":{{"masterProfile":{{"cosmosEtcd":true}}{properties}}}}}"#
         );
         let error = Model::parse(&text).unwrap_err().to_string();
-        assert_eq!(error, format!("{at} is in the wrong place: it belongs at {place}"));
+        assert_eq!(error, format!("{at} is misplaced: expected at {place}"));
     }
     let list = r#""locations":[{"locationName":"eastus","failoverPriority":0}]"#;
     let account = format!(r#","databaseAccount":{{{list}}}"#);
@@ -81,7 +81,7 @@ fn an_account_in_the_wrong_place_is_refused_and_told_the_right_one() {
     check("", &deep, at, "properties.databaseAccount");
     let locations = "properties.databaseAccount.locations";
     check("", &format!(",{list}"), "properties.locations", locations);
-    // As ARM has it.
+    // ARM's own nesting.
     let inner = format!(r#","databaseAccount":{{"properties":{{{list}}}}}"#);
     check("", &inner, "properties.databaseAccount.properties.locations", locations);
     let witness = r#","witnessLocation":"uksouth""#;
@@ -102,13 +102,13 @@ fn what_is_wrong_is_said_with_its_place() {
     fn check(text: &str, expected: &str) {
         assert_eq!(Model::parse(text).unwrap_err().to_string(), expected);
     }
-    let lines = "line 1, column 14: not valid JSON: trailing characters (a file begins with a \
-                 brace; lines are missing)";
+    let lines = "line 1, column 14: not valid JSON: trailing characters (expected an opening \
+         brace; lines are missing)";
     check(BROKEN, lines);
     let open = "line 1, column 22: not valid JSON: EOF while parsing an object";
     check(r#"{"apiVersion":"vlabs""#, &open.replace("22", "21"));
     check("[]", "the file: expected an object, found a list");
-    check("{}", "apiVersion is \"\", and only \"vlabs\" is known");
+    check("{}", "apiVersion is \"\", but only \"vlabs\" is supported");
     check(r#"{"apiVersion":"vlabs"}"#, "properties is missing");
     let properties =
         |inside: &str| format!(r#"{{"apiVersion":"vlabs","properties":{{{inside}}}}}"#);
@@ -126,7 +126,7 @@ fn what_is_wrong_is_said_with_its_place() {
     );
     check(
         &properties(r#""orchestratorProfile":{"orchestratorType":"Swarm"}"#),
-        "orchestratorProfile.orchestratorType is \"Swarm\", and only \"Kubernetes\" is known",
+        "orchestratorProfile.orchestratorType is \"Swarm\", but only \"Kubernetes\" is supported",
     );
     let account = |inside: &str| {
         let master = r#""masterProfile":{"cosmosEtcd":true}"#;
@@ -140,7 +140,7 @@ fn what_is_wrong_is_said_with_its_place() {
     );
     check(
         &account(r#""locations":[],"readOnlyLocations":[7]"#),
-        "databaseAccount.readOnlyLocations: expected a list of texts, found a list",
+        "databaseAccount.readOnlyLocations: expected a list of strings, found a list",
     );
     check(
         &account(r#""locations":[],"consistencyPolicy":{"defaultConsistencyLevel":"Weak"}"#),

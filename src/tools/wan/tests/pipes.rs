@@ -1,5 +1,5 @@
-//! What a pipe does to bytes. Time is paused, so it passes only while a task waits, and computing
-//! takes none.
+//! Tests of delay and faults on a pipe. The clock is paused, so time advances only while tasks
+//! wait.
 
 use std::time::Duration;
 
@@ -16,19 +16,19 @@ use crate::wan::{
     timer::Timer,
 };
 
-/// The runtime's timers are late by less than two milliseconds each.
+/// Timing tolerance. Each tokio timer fires less than 2 ms late.
 const LATE: Duration = Duration::from_millis(4);
 
 const ONE_WAY: Duration = Duration::from_millis(42);
 
-/// A kernel's buffer.
+/// Size of the simulated socket buffer.
 const SOCKET_BYTES: usize = 256 << 10;
 
 fn link(faults: &Faults, from: &str, to: &str, one_way: Duration) -> Link {
     faults.link(region(from), region(to), one_way)
 }
 
-/// Two ends of a connection between the regions a and b.
+/// Returns both ends of a connection between regions a and b.
 fn connection(faults: &Faults, one_way: Duration) -> (DuplexStream, DuplexStream) {
     let (client, near) = duplex(SOCKET_BYTES);
     let (far, server) = duplex(SOCKET_BYTES);
@@ -46,11 +46,11 @@ async fn receive(stream: &mut DuplexStream, expected: &str) {
     assert_eq!(String::from_utf8(bytes).unwrap(), expected);
 }
 
-/// Nothing comes for an hour.
+/// Asserts that nothing arrives for 1 hour.
 async fn stays_silent(stream: &mut DuplexStream) {
     let mut byte = [0];
     let hour = Duration::from_secs(3600);
-    timeout(hour, stream.read(&mut byte)).await.expect_err("something came");
+    timeout(hour, stream.read(&mut byte)).await.expect_err("unexpected data");
 }
 
 #[tokio::test(start_paused = true)]
@@ -81,16 +81,16 @@ async fn bytes_keep_their_order_when_the_way_gets_shorter() {
     faults.clear(None);
     client.write_all(b"second").await.unwrap();
     receive(&mut server, "firstsecond").await;
-    // What left by the longer way arrives as if it had taken the short one.
+    // Bytes already in flight are rescheduled with the shorter delay.
     let expected = slowly + ONE_WAY;
     assert!((expected..expected + LATE).contains(&start.elapsed()), "{:?}", start.elapsed());
     server.write_all(b"back").await.unwrap();
     let start = Instant::now();
     receive(&mut client, "back").await;
-    assert!(start.elapsed() < ONE_WAY + LATE, "the other way is as short as ever");
+    assert!(start.elapsed() < ONE_WAY + LATE, "the reverse direction is unaffected");
 }
 
-/// A window of 64 KiB would take a hundred seconds.
+/// With a 64 KiB window this transfer would take 100 s.
 #[tokio::test(start_paused = true)]
 async fn much_is_on_its_way_at_a_time() {
     let one_way = Duration::from_millis(100);
@@ -141,7 +141,7 @@ async fn a_cut_one_way_leaves_the_other_open() {
     receive(&mut server, "do you hear me").await;
     server.write_all(b"yes").await.unwrap();
     stays_silent(&mut client).await;
-    receive(&mut client, "yes").await; // the lease has run out
+    receive(&mut client, "yes").await; // the lease has expired
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,7 +174,7 @@ async fn the_end_comes_behind_the_last_byte_and_not_through_a_cut() {
     receive(&mut client, "half open").await;
 
     faults.set(fault("a", "b", Ways::Both, Effect::Cut), None).unwrap();
-    drop(server); // as when its process is killed
+    drop(server); // as if the process were killed
     stays_silent(&mut client).await;
     faults.clear(None);
     assert_eq!(client.read(&mut [0]).await.unwrap(), 0);

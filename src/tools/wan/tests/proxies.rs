@@ -1,4 +1,5 @@
-//! Proxies and relays on loopback. Times are held to lower bounds alone, which no load breaks.
+//! Tests of proxies and relays on loopback. Only lower time bounds are asserted, so load cannot
+//! break them.
 
 use std::{
     net::SocketAddr,
@@ -23,17 +24,17 @@ use crate::wan::{
 
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
-/// Long enough for anything that is going to happen.
+/// Generous timeout for expected events.
 const LONG: Duration = Duration::from_secs(30);
 
-/// Region a, and region b with a member that echoes.
+/// Regions a and b, with an echo server as the member in b.
 struct Network {
     world: Arc<World>,
     echo: u16,
     _folder: TempDir,
 }
 
-/// None of them twice, as all are held until the last is known.
+/// Returns free addresses. All are bound at once, so they are distinct.
 fn free() -> [SocketAddr; 3] {
     let listeners = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.map(|listener| listener.local_addr().unwrap())
@@ -81,12 +82,12 @@ impl Network {
         Network { world, echo, _folder: folder }
     }
 
-    /// A connection to a's proxy, and the head of what it answers when asked for this.
+    /// Sends a CONNECT to region a's proxy, and returns the stream and the response head.
     async fn connect(&self, target: &str, user: Option<&str>) -> (TcpStream, String) {
         let mut stream = self.ask(target, user).await;
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            head.push(timeout(LONG, stream.read_u8()).await.expect("an answer").unwrap());
+            head.push(timeout(LONG, stream.read_u8()).await.expect("no response").unwrap());
         }
         (stream, String::from_utf8(head).unwrap())
     }
@@ -124,7 +125,7 @@ const ONE: Option<&str> = Some("b25lOg==");
 async fn echoes(stream: &mut TcpStream) {
     let mut word = [0; 4];
     stream.write_all(b"ping").await.unwrap();
-    timeout(LONG, stream.read_exact(&mut word)).await.expect("an echo").unwrap();
+    timeout(LONG, stream.read_exact(&mut word)).await.expect("no echo").unwrap();
     assert_eq!(&word, b"ping");
 }
 
@@ -157,7 +158,7 @@ async fn who_cannot_be_reached_is_told_with_its_reason() {
     let (_, head) = network.connect(&gone, ONE).await;
     assert!(head.starts_with("HTTP/1.1 502 "), "{head}");
     assert!(head.contains("; error=connection_refused\r\n"), "{head}");
-    assert!(start.elapsed() >= ROUND_TRIP, "a refusal comes from there");
+    assert!(start.elapsed() >= ROUND_TRIP, "a refusal takes a round trip");
     for name in ["three.b.x.test:1", "two.a.x.test:1", "two.b.y.test:1", "127.0.0.1:1"] {
         let (_, head) = network.connect(name, None).await;
         assert!(head.contains("; error=dns_error\r\n"), "{name}: {head}");
@@ -175,11 +176,11 @@ async fn a_member_that_is_cut_off_hangs_and_goes_on_when_it_is_healed() {
     network.cut(member("one"), Part::Elsewhere, Ways::Both).await;
     old.write_all(b"ping").await.unwrap();
     let mut new = network.ask(&network.two(), ONE).await;
-    echoes(&mut client).await; // a client in that region is not the member
+    echoes(&mut client).await; // other clients in the region are unaffected
     let mut byte = [0];
     for stream in [&mut old, &mut new] {
         let waiting = timeout(ROUND_TRIP * 3, stream.peek(&mut byte)).await;
-        assert!(waiting.is_err(), "neither bytes nor an end: {waiting:?}");
+        assert!(waiting.is_err(), "expected no data or EOF: {waiting:?}");
     }
     let Answer::Done { faults } = network.order(Request::Clear { id: None }).await else {
         panic!()
@@ -211,7 +212,7 @@ async fn orders_for_what_is_not_there_are_refused() {
     assert_eq!(network.order(Request::Show {}).await, Answer::Done { faults: Vec::new() });
 }
 
-/// A new member is reached, one that has left is not, and existing connections go on.
+/// Added members become reachable, removed ones do not resolve, and open connections survive.
 #[tokio::test]
 async fn another_topology_disturbs_nobody() {
     let network = Network::start().await;
@@ -237,7 +238,7 @@ async fn another_topology_disturbs_nobody() {
     }
     let (_, head) = network.connect(&network.two(), ONE).await;
     assert!(head.contains("; error=dns_error\r\n"), "{head}");
-    // Its listener is closed by a task of its own.
+    // The relay's listener is closed asynchronously.
     while TcpStream::connect(relay).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -245,8 +246,8 @@ async fn another_topology_disturbs_nobody() {
     let _taken = TcpListener::bind(relay).await.unwrap();
     let wrong = Topology { relays: before.relays.clone(), ..topology.clone() };
     for (topology, words) in [
-        (Topology { regions: Vec::new(), ..topology.clone() }, "names region \"a\""),
-        (wrong.clone(), "a relay leads to member \"two\", which is not there"),
+        (Topology { regions: Vec::new(), ..topology.clone() }, "unknown region \"a\""),
+        (wrong.clone(), "a relay refers to unknown member \"two\""),
         (Topology { members: before.members.clone(), ..wrong }, "relay of a to two at 127.0.0.1"),
     ] {
         match network.order(Request::Load { topology }).await {

@@ -1,4 +1,4 @@
-//! Connections that speak no protocol, or break the one they begin with.
+//! Raw TCP payloads that follow no protocol, or violate one midway.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,20 +9,20 @@ use tokio::{
     time::timeout,
 };
 
-/// Silent connections held open at once; a server must not count on clients to speak.
+/// Idle connections held open at once. A server must not rely on clients sending data.
 const SILENT_CONNECTIONS: usize = 100;
 
-/// How long to wait for the server to answer or to close before leaving.
+/// Time to wait for a response or a close before disconnecting.
 const PATIENCE: Duration = Duration::from_millis(200);
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Name and bytes.
+/// Returns the payloads with their names.
 pub(crate) fn kinds() -> Vec<(&'static str, Vec<u8>)> {
     let mut noise = vec![0; 64 << 10];
     StdRng::seed_from_u64(3).fill_bytes(&mut noise);
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    // The largest length that a frame header can give, and nothing after it.
+    // A frame header with the maximum length and no payload.
     let largest_frame = [0xff, 0xff, 0xff, 1, 4, 0, 0, 0, 1];
     vec![
         ("noise", noise.clone()),
@@ -40,14 +40,14 @@ pub(crate) fn kinds() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// Sends the bytes and leaves, whether or not they were all taken.
+/// Sends `bytes` and disconnects, ignoring errors.
 pub(crate) async fn send(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let _ = timeout(PATIENCE, stream.write_all(bytes)).await;
     let _ = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await;
 }
 
-/// Connections that say one byte at most; they last as long as the answer lives.
+/// Opens connections that send at most one byte. They stay open until the result is dropped.
 pub(crate) async fn connect_and_stay(address: SocketAddr) -> Vec<TcpStream> {
     let mut streams = Vec::new();
     for at in 0..SILENT_CONNECTIONS {

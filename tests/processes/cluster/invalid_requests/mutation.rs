@@ -1,18 +1,18 @@
-//! Small damage to a good message.
+//! Random byte-level mutation of valid messages.
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-/// Longest run of bytes that one step inserts.
+/// Maximum bytes inserted by one mutation.
 const LONGEST_INSERT: usize = 16;
 
-/// From `ORRERY_FUZZ_SEED`, or a fresh one; a failure prints it.
+/// Returns `ORRERY_FUZZ_SEED` if set, otherwise a random seed. A failing test prints it.
 pub(crate) fn seed() -> u64 {
     let given = std::env::var("ORRERY_FUZZ_SEED").ok();
     given.map_or_else(|| u64::from(rand::random::<u32>()), |text| text.parse().unwrap())
 }
 
-/// The same message and seed give the same damage.
+/// Applies 1 to 4 mutations, deterministically for a given message and seed.
 pub(crate) fn mutate(message: &[u8], seed: u64) -> Bytes {
     let mut random = StdRng::seed_from_u64(seed);
     let mut bytes = message.to_vec();

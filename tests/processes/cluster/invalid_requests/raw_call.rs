@@ -1,4 +1,4 @@
-//! gRPC calls whose messages are any bytes.
+//! gRPC calls with raw bytes as messages.
 
 use base::proto::{
     etcdserverpb::{
@@ -23,7 +23,7 @@ pub(crate) const KV_PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const KV_RANGE: &str = "/etcdserverpb.KV/Range";
 pub(crate) const KV_TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// A method and how to make a good message for it.
+/// A method path and a function that encodes a valid request for it.
 type Method = (&'static str, fn() -> Vec<u8>);
 
 /// Unary methods that change no membership and need no credentials.
@@ -82,7 +82,7 @@ pub(crate) async fn call(channel: &Channel, method: &str, message: Bytes) -> Res
     Ok(grpc.unary(Request::new(message), path, AnyBytes).await?.into_inner())
 }
 
-/// Passes messages on as they are.
+/// A codec that passes bytes through unchanged.
 struct AnyBytes;
 
 impl Codec for AnyBytes {

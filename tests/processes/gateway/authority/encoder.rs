@@ -1,9 +1,9 @@
-//! An HTTP/2 client's header encoder that uses every form of HPACK and of framing, as its caller
-//! chooses. The fuzz target `authority` uses it too.
+//! An HTTP/2 header encoder that can produce every HPACK representation and framing, driven by the
+//! caller's choices. Also used by the `authority` fuzz target.
 
 use std::collections::VecDeque;
 
-/// The client's preface, and empty settings.
+/// The client connection preface and an empty SETTINGS frame.
 pub(crate) const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// The frame flag that ends a request.
@@ -49,7 +49,7 @@ impl<C: FnMut(usize) -> usize> Encoder<C> {
         Encoder { choose, table: VecDeque::new(), table_bytes: TABLE_BYTES_MAX }
     }
 
-    /// The HEADERS frame, with these flags, and the CONTINUATION frames of a request.
+    /// Encodes a request's HEADERS frame, with `flags`, and any CONTINUATION frames.
     pub(crate) fn headers(&mut self, stream: u32, flags: u8, fields: &[(&str, &[u8])]) -> Vec<u8> {
         let mut block = Vec::new();
         if (self.choose)(16) == 15 {
@@ -145,7 +145,7 @@ fn integer(pattern: u8, bits: u32, number: usize, block: &mut Vec<u8>) {
     block.push(rest as u8);
 }
 
-/// `None` for a text with a character whose code is longer than those above.
+/// Huffman-encodes `text`. Returns `None` if it has a character that is not in `HUFFMAN`.
 fn huffman(text: &[u8]) -> Option<Vec<u8>> {
     let (mut encoded, mut pending, mut pending_bits) = (Vec::new(), 0_usize, 0);
     for character in text {
