@@ -1,17 +1,18 @@
-//! A backup in an object store: what it consists of, and how a state comes out of it.
+//! Continuous backup in an object store: layout and restore.
 //!
 //! ```text
-//! CLUSTER/LINE/history/NAME         the identity of the history that the line belongs to
-//!              log/FOLDER/PIECE     consecutive committed entries, with their leaders' stamps
-//!              checkpoints/NAME     names the parts of the state at one entry
-//!              parts/NAME/NUMBER
-//!              trials/NAME          a trial restore has reached this state
+//! CLUSTER/TIMELINE/history/NAME       identity of the history that the timeline belongs to
+//!                  log/DIR/CHUNK      consecutive committed entries, with leader timestamps
+//!                  checkpoints/NAME   manifest of the full state at one entry
+//!                  parts/NAME/NUMBER  checkpoint data
+//!                  trials/NAME        a restore test reached this state
 //! ```
 //!
-//! A *line* is a part of a history without a gap. A leader continues its history's newest line if
-//! its log has that line's last entry, or else begins one. Each object is written once, under a
-//! name with its writer's term and a random number (`name.rs`). Pieces of two leaders may overlap;
-//! they agree, since they hold only what is committed.
+//! A *timeline* is a gapless part of a history. A leader continues the latest timeline of its
+//! history if its log contains that timeline's last entry, and otherwise starts a new one. Objects
+//! are written once, under a name that includes the writer's term and a random number (`name.rs`).
+//! Log chunks from different leaders may overlap, but never conflict, because they contain only
+//! committed entries.
 
 mod access;
 mod client;
@@ -52,21 +53,21 @@ use base::proto::{care::Mark, mark::now_ms};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Flags, or a file that they name.
+    /// A flag, or a file that it names, is invalid.
     #[error("{0}")]
     Setting(String),
-    /// It may work again later.
+    /// The store is unavailable; a retry may succeed.
     #[error("{0}")]
     Unreachable(String),
     #[error("{0} is missing")]
     Missing(String),
-    #[error("{0} is damaged")]
+    #[error("{0} is corrupt")]
     Damaged(String),
-    #[error("{0} was encrypted with another key than that of --backup-key-file")]
+    #[error("{0} was encrypted with another key than the one in --backup-key-file")]
     OtherKey(String),
     #[error("{0} was written by a newer release")]
     Newer(String),
-    /// The backup does not have what is asked for.
+    /// The backup does not contain the requested data.
     #[error("{0}")]
     Lacks(String),
     #[error("{0}")]
@@ -74,13 +75,13 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether one object is of no use, whereas others may be.
+    /// Returns whether the error affects only one object, so that others may still be usable.
     pub fn is_loss(&self) -> bool {
         matches!(self, Error::Missing(_) | Error::Damaged(_))
     }
 }
 
-/// A mark for a state that a store has now; `None` before the first entry.
+/// Returns a mark for `snapshot` at the current time, or `None` if no entry has been applied.
 pub fn mark(snapshot: &Snapshot) -> Result<Option<Mark>, storage::Error> {
     let (revision, unix_ms) = (Head::read(snapshot)?.revision.get(), now_ms());
     Ok(snapshot.position()?.applied.map(|id| Mark { revision, unix_ms, ..Mark::of(id) }))

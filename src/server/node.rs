@@ -1,4 +1,4 @@
-//! One running member: the handles that services use, and the one place where all parts meet.
+//! A running member: wires all subsystems together and exposes their handles to the services.
 
 pub mod admin;
 mod admission;
@@ -69,39 +69,39 @@ pub(crate) use crate::storage::{
 pub use crate::watch::{Counts as WatchCounts, Session as WatchSession, WatchHub};
 use base::{proto::region::Recovery, types::Identity};
 
-/// The user that asks; without authentication there is none.
+/// The authenticated user of a request; anonymous while auth is disabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// Empty for an anonymous caller.
     pub user: String,
-    /// Auth revision that the caller's credentials were checked at.
+    /// The auth revision at which the credentials were checked.
     pub auth_revision: u64,
 }
 
-/// Why a member ended by itself.
+/// The reason a member shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The cluster has removed it.
+    /// The member was removed from the cluster.
     Removed,
-    /// The cluster knows it with another data directory, which has been lost or replaced.
+    /// The cluster knows the member by a data directory that has been lost or replaced.
     DataLost,
-    /// Its data is damaged, and the others can do without it until it has joined again.
+    /// The member's data is corrupt, and quorum holds without it until it rejoins.
     Damaged,
-    /// Its data is not the cluster's history, for this reason. It must not start on it again.
+    /// The member's data has diverged from the cluster's history and must not be used again.
     Diverged(String),
-    /// The cluster was recovered by force without it, and is another one now.
+    /// A forced recovery formed a new cluster without this member.
     LeftOut,
-    /// It was told to become a cluster of its own, and must start again as one.
+    /// The member must restart to complete a forced recovery.
     Recovering(Recovery),
-    /// Raft can't go on, for this reason.
+    /// Raft hit a fatal error.
     Failed(String),
 }
 
-/// The handles of a running member. Clones share them.
+/// Handles to the subsystems of a running member. Cheap to clone.
 #[derive(Clone)]
 pub struct Node {
     pub identity: Identity,
-    /// Where this member stands, as its flags say.
+    /// This member's location, from its flags.
     pub labels: Labels,
     pub settings: Settings,
     pub proposer: Proposer,
@@ -117,7 +117,7 @@ pub struct Node {
     pub space: Space,
     pub credentials: Credentials,
     pub admission: Admission,
-    /// The way of what clients change, and of their leases.
+    /// Routes client writes and lease requests.
     pub passage: Passage,
     pub clusters: Clusters,
     pub throughput: Throughput,

@@ -1,8 +1,8 @@
-//! A client of another cluster, etcd or Orrery: the source of a connection.
+//! Client for the source cluster of a migration, which may be etcd or Orrery.
 //!
-//! Another cluster may answer at an address at any time. So the link that [`Source::link`] returns
-//! is one network connection, to one process, and never reconnects: what has been verified about
-//! it stays true.
+//! A different cluster can take over an address at any time. The link returned by
+//! [`SourceClient::link`] is therefore a single connection to a single process and never
+//! reconnects, so anything verified about it stays true.
 
 mod calls;
 mod dial;
@@ -20,36 +20,36 @@ pub(crate) use link::{LOGGED_OUT, Link, OWN_USER};
 
 use base::proto::connect;
 
-/// How long a search in vain answers for those who would search again.
+/// Time for which a failed endpoint search is cached.
 const FAILURE_KEPT: Duration = Duration::from_millis(100);
 
-/// The endpoints of a source. Clones share their connections.
+/// The endpoints of a source cluster. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Source {
     links: Arc<[Link]>,
     chosen: Arc<ArcSwapOption<Link>>,
-    /// Locked by whoever searches for an endpoint that works.
+    /// The last failed search. The lock also serializes searches.
     failed: Arc<Mutex<Option<(Instant, Error)>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// What the connection was given can't be used, or is not enough.
+    /// The connection settings are invalid or incomplete.
     #[error("{0}")]
     Invalid(String),
-    /// The request has had no effect.
+    /// The request had no effect.
     #[error("{0}")]
     Unsent(String),
-    /// No answer came; the request may have had its effect.
+    /// No response arrived; the request may have taken effect.
     #[error("{0}")]
     Lost(String),
-    /// The source's own answer, with its gRPC code.
+    /// An error returned by the source, with its gRPC code.
     #[error("{message}")]
     Refused { code: i32, message: String },
 }
 
 impl Error {
-    /// Whether the source has refused with a text that has these words.
+    /// Returns whether the source rejected the request with a message containing `text`.
     pub(crate) fn says(&self, words: &str) -> bool {
         matches!(self, Error::Refused { message, .. } if message.contains(words))
     }
@@ -62,22 +62,22 @@ impl Error {
         self.says("lease not found")
     }
 
-    /// Whether the request exceeds `--max-request-bytes` or `--max-txn-ops` there.
+    /// Returns whether the request exceeded the source's `--max-request-bytes` or `--max-txn-ops`.
     pub(crate) fn exceeds_limits(&self) -> bool {
         self.says("too many operations") || self.says("large")
     }
 
-    /// Whether the source is too old for the call.
+    /// Returns whether the source is too old to support the RPC.
     pub(crate) fn is_unimplemented(&self) -> bool {
         matches!(self, Error::Refused { code, .. } if *code == tonic::Code::Unimplemented as i32)
     }
 }
 
 impl Source {
-    /// Connects to nothing yet.
+    /// Creates a client without connecting.
     ///
     /// # Errors
-    /// [`Error::Invalid`].
+    /// Fails with [`Error::Invalid`] if the settings are unusable.
     pub(crate) fn new(source: &connect::Source) -> Result<Source, Error> {
         let (dialler, login) = (Arc::new(dial::Dialler::new(source)?), link::Login::new(source));
         let links = source.endpoints.iter().map(|url| Link::new(url, &dialler, &login));
@@ -88,31 +88,31 @@ impl Source {
         Ok(Source { links, chosen: Arc::default(), failed: Arc::default() })
     }
 
-    /// One for each endpoint. These reconnect, so they are only for reading its status.
+    /// Returns one link per endpoint. These links reconnect, so use them only for status requests.
     pub(crate) fn links(&self) -> &[Link] {
         &self.links
     }
 
-    /// The endpoint that has worked last; if it has failed since, the first that answers with a
-    /// quorum behind it.
+    /// Returns the last working link or, if it has failed, the first endpoint that responds and has
+    /// a quorum.
     ///
     /// # Errors
-    /// [`Error::Unsent`] with what is wrong at each.
+    /// Fails with [`Error::Unsent`], listing each endpoint's error.
     pub(crate) async fn link(&self) -> Result<Link, Error> {
         self.search(&[], true).await
     }
 
-    /// The same, to a cluster with one of these ids.
+    /// Like `link`, but accepts only a cluster with one of `ids`.
     pub(crate) async fn link_to(&self, ids: &[u64]) -> Result<Link, Error> {
         self.search(ids, false).await
     }
 
-    /// The same, or to another cluster if no such one answers.
+    /// Like `link_to`, but falls back to any cluster that responds.
     pub(crate) async fn link_preferring(&self, id: u64) -> Result<Link, Error> {
         self.search(&[id], true).await
     }
 
-    /// The link that has worked last, unless it has failed since.
+    /// Returns the last working link, unless it has since failed.
     pub(crate) fn current(&self) -> Option<Link> {
         self.chosen.load().as_deref().filter(|link| link.check_usable().is_ok()).cloned()
     }
@@ -140,7 +140,7 @@ impl Source {
                 Ok(link) if takes_others || is_wanted(&link) => found = Some(link),
                 Ok(link) => {
                     let (url, id) = (link.url(), link.cluster_id().unwrap_or_default());
-                    reasons.push(format!("{url}: it is another cluster, {id:x}"));
+                    reasons.push(format!("{url}: belongs to another cluster, {id:x}"));
                 }
                 Err(reason) => reasons.push(reason),
             }

@@ -1,4 +1,4 @@
-//! Reaching an object store by its URL, with keys from variables or a file.
+//! Object store configuration: the URL, and credentials from the environment or a file.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
@@ -14,10 +14,10 @@ use object_store::{
 use super::{Error, credentials_file::CredentialsFile};
 use base::{secrets::redact_url, small_file};
 
-/// What the names of the clouds' variables begin with.
+/// Environment variable prefixes of the cloud providers.
 const CLOUDS: [&str; 3] = ["aws_", "azure_", "google_"];
 
-/// Any of these sets is enough for its cloud; without one, its library asks the metadata service.
+/// Any one of these sets is sufficient. Without one, `object_store` queries the metadata service.
 const S3_KEYS: &[&[&str]] = &[
     &["aws_access_key_id", "aws_secret_access_key"],
     &["aws_web_identity_token_file", "aws_role_arn"],
@@ -34,31 +34,31 @@ const GOOGLE_KEYS: &[&[&str]] = &[
     &["google_service_account_key"],
 ];
 
-/// Ignored lines that are named. A file with more is the wrong file.
+/// Maximum number of ignored lines to report. More than this suggests the wrong file.
 const WARNINGS_MAX: usize = 20;
 
-/// For how long the library repeats a request by itself.
+/// Time limit for `object_store`'s internal retries of a request.
 const RETRYING: Duration = Duration::from_secs(2);
 
-/// Where a backup is, and what opens it.
+/// The location of a backup, with its credentials and encryption key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     pub url: String,
-    /// Without one, only names can be read.
+    /// Without a key, only object names can be read.
     pub key_file: Option<PathBuf>,
-    /// Has more variables.
+    /// File with additional variables.
     pub credentials_file: Option<PathBuf>,
-    /// Whether the cloud's metadata service may be asked for credentials.
+    /// Whether credentials may be fetched from the cloud's metadata service.
     pub metadata_service: bool,
     pub variables: Variables,
 }
 
-/// Those of the clouds, by their names in lower case.
+/// Cloud provider environment variables, keyed by lowercase name.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Variables(BTreeMap<String, String>);
 
 impl Variables {
-    /// Others, and empty ones, are left out. Whitespace around a value is dropped.
+    /// Keeps the non-empty cloud provider variables and trims their values.
     pub fn of<T: AsRef<std::ffi::OsStr>>(all: impl IntoIterator<Item = (T, T)>) -> Variables {
         let texts = all.into_iter().filter_map(|(name, value)| {
             Some((
@@ -72,8 +72,8 @@ impl Variables {
         Variables(texts.filter(counts).collect())
     }
 
-    /// Refuses values that can't be part of a URL or a header: the library panics on them. Errors
-    /// don't show values, which may be secrets.
+    /// Rejects values that are invalid in a URL or header, because `object_store` panics on them.
+    /// Errors omit the values, which may be secret.
     fn check<Key: std::str::FromStr>(self, cloud: &str) -> Result<Variables, Error> {
         let is_used = |name: &str| name.starts_with(cloud) && name.parse::<Key>().is_ok();
         for (name, value) in self.0.iter().filter(|(name, _)| is_used(name)) {
@@ -95,7 +95,7 @@ impl Variables {
         Ok(self)
     }
 
-    /// Those that one cloud's library knows.
+    /// Returns the variables that parse as config keys of one provider.
     fn known<Key: std::str::FromStr>(&self, cloud: &str) -> impl Iterator<Item = (Key, &str)> {
         let own = self.0.iter().filter(move |(name, _)| name.starts_with(cloud));
         own.filter_map(|(name, value)| Some((name.parse().ok()?, value.as_str())))
@@ -103,14 +103,14 @@ impl Variables {
 }
 
 impl fmt::Debug for Variables {
-    /// Their values are secrets.
+    /// Omits the values, which are secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.0.keys()).finish()
     }
 }
 
 impl Access {
-    /// The store, and where in it the backup is. Asks nobody yet.
+    /// Builds the store and returns it with the backup's root path. Sends no requests.
     pub(super) fn store(&self) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
         let wrong =
             |why: &dyn fmt::Display| Error::Setting(format!("{}: {why}", redact_url(&self.url)));
@@ -145,12 +145,12 @@ impl Access {
         Ok((store.map_err(|error| wrong(&error))?, path))
     }
 
-    /// Whether the backup is in a directory.
+    /// Returns whether the backup is in a local directory.
     pub(super) fn is_local(&self) -> bool {
         self.url.to_lowercase().starts_with("file:")
     }
 
-    /// The contents of the files that hold credentials, by which a change is noticed.
+    /// Returns the contents of all credential files, for change detection.
     pub(super) fn credential_files(&self) -> Vec<Vec<u8>> {
         let variables = self.variables(&[&[]]).unwrap_or_default();
         let named = GOOGLE_KEYS[..2].iter().filter_map(|set| variables.0.get(set[0]));
@@ -158,7 +158,7 @@ impl Access {
         files.map(|file| small_file::read(file).unwrap_or_default()).collect()
     }
 
-    /// What is ignored in the credentials file, in sentences.
+    /// Returns a warning for each ignored line of the credentials file.
     pub fn warnings(&self) -> Vec<String> {
         let all = self.read_credentials().unwrap_or_default().warnings;
         all.iter().take(WARNINGS_MAX).map(|why| self.about_credentials(why)).collect()
@@ -176,28 +176,29 @@ impl Access {
         format!("--backup-credentials-file {}: {what}", path.display())
     }
 
-    /// Refused unless they have one of the sets of keys, or the metadata service may be asked.
+    /// Merges the environment with the credentials file. Fails unless one of the sets in `keys` is
+    /// complete or the metadata service is allowed.
     fn variables(&self, keys: &[&[&str]]) -> Result<Variables, Error> {
         let mut all = self.variables.clone();
         all.0.extend(Variables::of(self.read_credentials()?.variables).0);
         if self.metadata_service {
             return Ok(all);
         }
-        // It can choose the metadata service although there are keys.
+        // This setting can select the metadata service even when keys are present.
         all.0.retain(|name, _| !name.ends_with("credential_type"));
         if keys.iter().any(|set| set.iter().all(|name| all.0.contains_key(*name))) {
             return Ok(all);
         }
         Err(Error::Setting(format!(
-            "{}: no credentials; set {}, as a variable or in --backup-credentials-file, or allow \
-             --backup-metadata-service",
+            "{}: no credentials; set {}, in the environment or --backup-credentials-file, or \
+             pass --backup-metadata-service",
             redact_url(&self.url),
             keys[0].iter().map(|name| name.to_uppercase()).collect::<Vec<_>>().join(" and ")
         )))
     }
 }
 
-/// Whether one of the clouds' libraries reads a variable.
+/// Returns whether any provider recognizes the variable `name`.
 fn is_setting(name: &str) -> bool {
     match name.split_once('_') {
         Some(("aws", _)) => name.parse::<AmazonS3ConfigKey>().is_ok(),
@@ -241,8 +242,8 @@ fn google(bucket: &str, variables: &Variables, client: ClientOptions) -> Built {
     Ok(Arc::new(set.with_bucket_name(bucket).build()?))
 }
 
-/// Whoever names an endpoint without TLS means it, and needs no authorities: the library refuses to
-/// do anything on a system that has none.
+/// Builds a store that allows plain HTTP, since such an endpoint is an explicit choice. It needs no
+/// CA either, but `object_store` fails on systems without CA certificates, so retry without them.
 fn reached(
     cloud: fn(&str, &Variables, ClientOptions) -> Built,
     bucket: &str,

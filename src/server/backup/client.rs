@@ -1,4 +1,4 @@
-//! The client of an object store, which is replaced when its credentials change.
+//! Object store client that is rebuilt when its credential files change.
 
 use std::{
     sync::{
@@ -16,16 +16,16 @@ use tracing::{info, warn};
 use super::{Access, Error};
 use crate::storage::off_thread;
 
-/// Time between two reads of the files with credentials.
+/// Minimum interval between reads of the credential files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Client {
     pub(super) access: Access,
-    /// Where in the store the backup is.
+    /// The backup's root path within the store.
     pub(super) root: Path,
     current: Mutex<Current>,
-    /// Whether writes ask the store to refuse a name that exists. Names are random, so this is a
-    /// precaution; but the policies of some buckets require it.
+    /// Whether writes use put-if-absent. Names are random, so this is only a precaution, but some
+    /// bucket policies require it.
     is_conditional: AtomicBool,
 }
 
@@ -37,17 +37,17 @@ struct Current {
 
 impl Client {
     /// # Errors
-    /// [`Error::Setting`].
+    /// Fails with [`Error::Config`] if the configuration is invalid.
     pub(super) fn new(access: &Access) -> Result<Client, Error> {
         let files = access.credential_files();
         let (store, root) = access.store()?;
         let current = Mutex::new(Current { store, files, read_at: Instant::now() });
-        // In a directory a conditional write needs a hard link.
+        // On a local file system, a conditional write would need hard link support.
         let is_conditional = AtomicBool::new(!access.is_local());
         Ok(Client { access: access.clone(), root, current, is_conditional })
     }
 
-    /// With the newest credentials that were valid settings.
+    /// Returns the store built from the latest well-formed credentials.
     pub(super) async fn store(&self) -> Arc<dyn ObjectStore> {
         let mut current = self.current.lock().await;
         if !current.files.is_empty() && current.read_at.elapsed() >= RELOAD_INTERVAL {
@@ -60,10 +60,10 @@ impl Client {
             (current.files, current.read_at) = (files, Instant::now());
             match reloaded {
                 Some(Ok((store, _))) => {
-                    info!("reloaded the credentials of the backup");
+                    info!("reloaded backup credentials");
                     current.store = store;
                 }
-                Some(Err(error)) => warn!(%error, "failed to reload the credentials of the backup"),
+                Some(Err(error)) => warn!(%error, "failed to reload backup credentials"),
                 None => {}
             }
         }
@@ -75,7 +75,7 @@ impl Client {
         let store = self.store().await;
         if self.is_conditional.load(Ordering::Relaxed) {
             match store.put_opts(path, object.clone().into(), PutMode::Create.into()).await {
-                // The library has repeated a request that had worked.
+                // `AlreadyExists` means that a successful request was retried.
                 Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => return Ok(()),
                 Err(object_store::Error::NotImplemented { .. }) => {}
                 Err(error) if matches!(http_status(&error.to_string()), Some(400 | 405 | 501)) => {}
@@ -84,13 +84,13 @@ impl Client {
         }
         store.put(path, object.into()).await?;
         if self.is_conditional.swap(false, Ordering::Relaxed) {
-            info!("the target of the backup has no conditional writes; using plain ones");
+            info!("backup store does not support conditional writes; using plain writes");
         }
         Ok(())
     }
 }
 
-/// The status in the text of an error. The library does not export the type that holds it.
+/// Parses the HTTP status from an error message. `object_store` does not export the error type.
 pub(super) fn http_status(error: &str) -> Option<u16> {
     error.split_once("status code: ")?.1.get(..3)?.parse().ok()
 }

@@ -1,22 +1,22 @@
-//! `--backup-credentials-file`: lines `NAME=VALUE`, as a shell, systemd and AWS' credentials file
-//! have them. Messages name lines and never quote them, since any part may be a secret.
+//! Parser for `--backup-credentials-file`: `NAME=VALUE` lines in shell, systemd or AWS credentials
+//! syntax. Messages give line numbers but never quote a line, since any part may be secret.
 
 use std::collections::BTreeMap;
 
-/// What a file says.
+/// A parsed credentials file.
 #[derive(Default)]
 pub(super) struct CredentialsFile {
-    /// By their names in lower case.
+    /// Keyed by lowercase name.
     pub(super) variables: BTreeMap<String, String>,
-    /// One for each line that has no effect and is no comment.
+    /// A warning for each non-comment line that has no effect.
     pub(super) warnings: Vec<String>,
 }
 
 impl CredentialsFile {
-    /// `is_known` is given names in lower case. Of AWS' profiles only the default one counts.
+    /// Parses `text`. `is_known` receives lowercase names. Only the default AWS profile is read.
     ///
     /// # Errors
-    /// The line and the name of a value that is malformed.
+    /// Fails on a malformed value, giving its line number and name.
     pub(super) fn parse(text: &str, is_known: fn(&str) -> bool) -> Result<CredentialsFile, String> {
         let (mut file, mut counts) = (CredentialsFile::default(), true);
         for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
@@ -37,7 +37,7 @@ impl CredentialsFile {
             };
             let name = name.strip_prefix("export").unwrap_or(name).trim().to_lowercase();
             if !is_known(&name) {
-                warn("is ignored: no object store has a setting of that name");
+                warn("is ignored: unknown object store setting");
                 continue;
             }
             let shown = name.to_uppercase();
@@ -54,14 +54,14 @@ impl CredentialsFile {
     }
 }
 
-/// A value without its quotes and its comment. As in a shell, a comment follows a space.
+/// Strips quotes and any trailing comment. As in a shell, a comment must follow whitespace.
 fn unquoted(value: &str) -> Option<&str> {
     let Some(quote) = value.trim().chars().next().filter(|it| ['"', '\''].contains(it)) else {
         let comment =
             value.match_indices(['#', ';']).find(|(at, _)| value[..*at].ends_with([' ', '\t']));
         return Some(value[..comment.map_or(value.len(), |(at, _)| at)].trim());
     };
-    // Google's keys are JSON, which has quotes of its own.
+    // Google keys are JSON and contain quotes themselves.
     let rest = &value.trim()[1..];
     let ends = |at: &usize| matches!(rest[at + 1..].trim().chars().next(), None | Some('#' | ';'));
     rest.match_indices(quote).map(|(at, _)| at).find(ends).map(|end| &rest[..end])

@@ -1,8 +1,9 @@
-//! Encrypting objects.
+//! Encryption of backup objects.
 //!
-//! An object is [`MAGIC`], its format (one byte), the key's id (4), a random salt (32), and its
-//! content under AES-256-GCM. HKDF-SHA256 makes a key for this object alone from the salt and the
-//! key file. The header and the object's name are authenticated, so none can stand in for another.
+//! An object consists of [`MAGIC`], a format version (1 byte), the key ID (4 bytes), a random salt
+//! (32 bytes) and the AES-256-GCM ciphertext. HKDF-SHA256 derives a per-object key from the salt
+//! and the key file. The header and the object's name are authenticated, so one object cannot be
+//! substituted for another.
 
 use std::path::Path;
 
@@ -22,26 +23,26 @@ const ID_BYTES: usize = 4;
 const SALT_BYTES: usize = 32;
 const HEADER_BYTES: usize = MAGIC.len() + 1 + ID_BYTES + SALT_BYTES;
 
-/// Less is no key but a password, which nothing here would stretch.
+/// Anything shorter is a password rather than a key, and no key stretching is done.
 const KEY_BYTES_MIN: usize = 24;
 
 pub(super) struct Key {
     secret: Vec<u8>,
-    /// Tells another key from damage.
+    /// Distinguishes a wrong key from corruption.
     id: [u8; ID_BYTES],
 }
 
 impl Key {
-    /// What an editor adds around the key is no part of it.
+    /// Reads a key file, ignoring a byte order mark and surrounding whitespace added by editors.
     pub(super) fn read(path: &Path) -> Result<Key, Error> {
         let wrong = |why| Error::Setting(format!("--backup-key-file {}: {why}", path.display()));
         let file = base::small_file::read(path).map_err(|error| wrong(error.to_string()))?;
         let secret = base::text_encoding::secret(&file);
         if secret.len() < KEY_BYTES_MIN {
-            return Err(wrong("too short; make one with `openssl rand -hex 32`".to_owned()));
+            return Err(wrong("too short; generate one with `openssl rand -hex 32`".to_owned()));
         }
         let digest = Sha256::new().chain_update(b"id of ").chain_update(&secret).finalize();
-        Ok(Key { secret, id: *digest.first_chunk().expect("it has 32 bytes") })
+        Ok(Key { secret, id: *digest.first_chunk().expect("digest is 32 bytes") })
     }
 
     pub(super) fn seal(&self, name: &str, content: &impl Message) -> Bytes {
@@ -53,7 +54,7 @@ impl Key {
         let (header, content) = object.split_at_mut(HEADER_BYTES);
         let (key, nonce, aad) = self.of(name, header);
         let tag = key.seal_in_place_separate_tag(nonce, aad, content);
-        object.extend(tag.expect("an object is far below the cipher's limit").as_ref());
+        object.extend(tag.expect("object is within the AES-GCM size limit").as_ref());
         object.into()
     }
 
@@ -61,7 +62,8 @@ impl Key {
         let (mut object, damaged) = (Vec::from(object), || Error::Damaged(name.to_owned()));
         let (header, content) = object.split_at_mut_checked(HEADER_BYTES).ok_or_else(damaged)?;
         let (format, id) = (header[MAGIC.len()], &header[MAGIC.len() + 1..][..ID_BYTES]);
-        // Damage seldom leaves all bytes of an id wrong, and another key seldom leaves three right.
+        // Corruption rarely changes the whole ID, and a different key rarely matches 3 of its
+        // bytes.
         let right = id.iter().zip(self.id).filter(|(found, own)| **found == *own).count();
         match header.starts_with(MAGIC) {
             true if right < ID_BYTES - 1 => return Err(Error::OtherKey(name.to_owned())),
@@ -77,8 +79,8 @@ impl Key {
     fn of(&self, name: &str, header: &[u8]) -> (LessSafeKey, Nonce, Aad<Vec<u8>>) {
         let extracted = Salt::new(HKDF_SHA256, &header[HEADER_BYTES - SALT_BYTES..]);
         let extracted = extracted.extract(&self.secret);
-        let key = extracted.expand(&[MAGIC], &AES_256_GCM).expect("32 bytes can be made");
-        // The key is used once.
+        let key = extracted.expand(&[MAGIC], &AES_256_GCM).expect("valid HKDF output length");
+        // A fixed nonce is safe because each key is used once.
         let nonce = Nonce::assume_unique_for_key(Default::default());
         (
             LessSafeKey::new(UnboundKey::from(key)),

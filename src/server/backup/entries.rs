@@ -1,4 +1,4 @@
-//! Log entries as a backup holds them: with their times, and without credentials.
+//! Conversion between log entries and backup entries, which keep timestamps but omit credentials.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,20 +12,20 @@ use base::{
     types::LogId,
 };
 
-/// The mark of an entry, given that of the one before. It keeps that one's revision.
+/// Returns the mark for `entry`, given the previous mark. The revision is carried over unchanged.
 pub fn advance(before: Mark, entry: &Entry) -> Mark {
     let mark = before.moved_to(entry.id);
     outline(entry).map_or(mark, |command| mark.stamped(command.stamp.as_ref()))
 }
 
-/// An entry as it is shipped.
+/// Converts an entry for upload.
 pub fn for_backup(entry: &Entry) -> BackupEntry {
     let LogId { term, node, .. } = entry.id;
     let payload = redacted(entry).unwrap_or_else(|| entry.payload.clone());
     BackupEntry { term, node, kind: entry.kind as u32, payload }
 }
 
-/// The entries of a piece, without the credentials that earlier releases have shipped.
+/// Returns the entries of a log chunk, stripping any credentials uploaded by earlier releases.
 pub(super) fn of_piece(piece: &BackupPiece) -> impl Iterator<Item = Entry> {
     let indexes = (piece.after.unwrap_or_default().index..u64::MAX).skip(1);
     piece.entries.iter().zip(indexes).map(|(stored, index)| {
@@ -38,7 +38,7 @@ pub(super) fn of_piece(piece: &BackupPiece) -> impl Iterator<Item = Entry> {
     })
 }
 
-/// The times in a piece, beginning with that of the entry before it.
+/// Returns the marks of a log chunk, starting with that of the preceding entry.
 pub(super) fn marks(piece: &BackupPiece) -> Vec<Mark> {
     let mut marks = vec![piece.after.unwrap_or_default()];
     match piece.durable_index {
@@ -53,7 +53,8 @@ fn outline(entry: &Entry) -> Option<CommandOutline> {
     (entry.kind == EntryKind::Command).then(decode)
 }
 
-/// `None` for an entry without credentials. Applying a connection does not depend on them.
+/// Returns the payload without source credentials, or `None` if it has none. Applying the command
+/// does not depend on them.
 fn redacted(entry: &Entry) -> Option<Bytes> {
     outline(entry)?.connection_set?;
     let mut command = Command::decode(entry.payload.clone()).ok()?;

@@ -1,4 +1,4 @@
-//! The histories in a backup, and which of them is meant.
+//! Grouping of timelines into histories, and selection of the history to restore.
 
 use super::{Error, Line, Name, Target};
 use base::{
@@ -9,37 +9,37 @@ use base::{
     types::ClusterId,
 };
 
-/// The lines of one history.
+/// The timelines of one history.
 pub struct History {
     pub cluster: ClusterId,
     pub identity: HistoryIdentity,
-    /// The oldest first; never empty.
+    /// Oldest first; never empty.
     pub lines: Vec<Line>,
-    /// The last object of the last line, whether or not it can be restored.
+    /// The last object of the last timeline, restorable or not.
     newest: Name,
 }
 
-/// What is known of the history that is meant.
+/// Criteria for selecting a history.
 #[derive(Clone, Debug, Default)]
 pub struct Choice {
     pub cluster: Option<ClusterId>,
     pub id: Option<u64>,
-    /// The running cluster whose own history it must be.
+    /// The running cluster that the history must belong to.
     pub owner: Option<BackupOwner>,
 }
 
 impl Line {
-    /// Whether a cluster has written this line in its current history.
+    /// Returns whether `owner` wrote this timeline in its current history.
     pub fn belongs_to(&self, owner: &BackupOwner) -> bool {
         let (own, of_line) = (owner.history.unwrap_or_default(), self.history.unwrap_or_default());
         match own.shares_members() || of_line.shares_members() {
             true => own.id == of_line.id,
-            // Earlier releases know incarnations too, so this holds during an upgrade.
+            // Earlier releases also record incarnations, so this works during an upgrade.
             false => owner.incarnations.contains(&self.incarnation),
         }
     }
 
-    /// The identity of a history that begins with this line, and has none recorded.
+    /// Derives an identity for a history that starts with this timeline and has none recorded.
     pub fn implied_history(&self) -> HistoryIdentity {
         HistoryIdentity {
             id: self.incarnation ^ self.begun_ms.cast_unsigned(),
@@ -49,20 +49,21 @@ impl Line {
 }
 
 impl History {
-    /// Those that a choice allows. Needs no key.
+    /// Returns the histories that match `filter`. Needs no encryption key.
     ///
     /// # Errors
-    /// [`Error::Lacks`] if there is none.
+    /// Fails with [`Error::NotFound`] if none matches.
     pub async fn all(target: &Target, choice: &Choice) -> Result<Vec<History>, Error> {
         let (mut all, allowed) = History::load(target, choice).await?;
         all.retain(|history| allowed.contains(&history.identity.id));
         Ok(all)
     }
 
-    /// The one that is meant. It also has the lines of ancestors that it continues without a loss.
+    /// Returns the single history that `filter` selects, including the timelines of ancestors that
+    /// it continues without data loss.
     ///
     /// # Errors
-    /// [`Error::Lacks`] if there is none, or several could be meant.
+    /// Fails with [`Error::NotFound`] if none matches or the selection is ambiguous.
     pub async fn choose(target: &Target, choice: &Choice) -> Result<History, Error> {
         let (url, (mut all, allowed)) = (target.url(), History::load(target, choice).await?);
         fail::fail_point!("history-ignored", |_| all.pop().ok_or(Error::Lacks(String::new())));
@@ -92,7 +93,7 @@ impl History {
         Ok(History { lines, ..lineage.swap_remove(0) })
     }
 
-    /// The histories of the chosen clusters, and the ids of those that the choice allows.
+    /// Returns all histories of the selected clusters, and the IDs of those that match `filter`.
     async fn load(target: &Target, choice: &Choice) -> Result<(Vec<History>, Vec<u64>), Error> {
         let (url, clusters, mut all) = (target.url(), Line::clusters(target).await?, Vec::new());
         for cluster in clusters.iter().filter(|it| choice.cluster.is_none_or(|id| id == **it)) {
@@ -126,7 +127,8 @@ impl History {
             let (first, newest) = line.extent().await?;
             let is_its_history = |known: &&mut History| match (line.history, known.newest) {
                 (Some(identity), _) => identity.id == known.identity.id,
-                // Earlier releases recorded none. A restore or bootstrap starts the log again.
+                // Earlier releases recorded no identity, but a restore or bootstrap restarts the
+                // log.
                 (None, last) => {
                     first.last >= last.last
                         && first.revision >= last.revision
@@ -147,7 +149,7 @@ impl History {
         Ok(all)
     }
 
-    /// Whether this one has branched from another after all that the backup has of that.
+    /// Returns whether this history branched from `parent` after its last backed-up entry.
     fn continues(&self, parent: &History) -> bool {
         (self.cluster, self.identity.parent) == (parent.cluster, parent.identity.id)
             && parent.newest.last < self.identity.index

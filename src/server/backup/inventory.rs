@@ -1,20 +1,20 @@
-//! Whether the objects of a line are there, by listing them. Only a restore shows that they are
-//! intact.
+//! Completeness checks for a timeline, based on listings. Only a restore proves that the objects
+//! are intact.
 
 use super::{
     Error, Line, Name,
     timeline::{HISTORY, PARTS, TRIALS, reach},
 };
 
-/// Consecutive states for which no object is missing.
+/// A range of consecutive states with no missing objects.
 pub struct Span {
-    /// In order; never empty.
+    /// Sorted; never empty.
     pub checkpoints: Vec<Name>,
     pub newest: Name,
 }
 
 impl Line {
-    /// What can be restored, in order, and a sentence for each part that can't. Needs no key.
+    /// Returns the restorable ranges in order, and a message for each gap. Needs no encryption key.
     pub async fn spans(&self) -> Result<(Vec<Span>, Vec<String>), Error> {
         let (checkpoints, parts) = (self.checkpoints().await?, self.names(PARTS).await?);
         let (mut spans, mut missing) = (Vec::<Span>::new(), Vec::new());
@@ -41,7 +41,7 @@ impl Line {
                 spans.push(Span { checkpoints: vec![checkpoint], newest });
             }
         }
-        // An entry makes one revision at most, unless it ends a standby's copy or raises the
+        // An entry adds at most one revision, unless it completes a standby's copy or bumps the
         // revision.
         let known =
             spans.iter().take(1).map(|it| &it.checkpoints[0]).chain(pieces.iter().map(|it| &it.0));
@@ -57,7 +57,7 @@ impl Line {
         Ok((spans, missing))
     }
 
-    /// Reads the objects that no restore reads, and returns what is wrong with them.
+    /// Reads the objects that a restore never touches, and returns any errors.
     pub async fn read_unused(&self) -> Result<Vec<Error>, Error> {
         let first = self.checkpoints().await?.first().map_or(u64::MAX, |name| name.last);
         let mut pieces = self.pieces_from(0, |folder| folder.last < first).await?;
@@ -70,7 +70,7 @@ impl Line {
         }
         for path in paths {
             match self.target.get::<()>(&path).await {
-                // It may have been pruned meanwhile.
+                // The object may have been pruned concurrently.
                 Ok(()) | Err(Error::Missing(_)) => {}
                 Err(error) => errors.push(error),
             }
@@ -78,7 +78,7 @@ impl Line {
         Ok(errors)
     }
 
-    /// Checks that the parts of one checkpoint are there.
+    /// Checks that all parts of a checkpoint exist.
     pub(super) async fn check_parts(&self, paths: &[String]) -> Result<(), Error> {
         let Some((folder, _)) = paths.first().and_then(|it| it.rsplit_once('/')) else {
             return Ok(());
@@ -88,10 +88,10 @@ impl Line {
         missing.map_or(Ok(()), |path| Err(Error::Missing(path.clone())))
     }
 
-    /// Checks that a checkpoint, its parts and the log up to an entry are there.
+    /// Checks that a checkpoint, its parts and the log up to index `last` exist.
     ///
     /// # Errors
-    /// One for which [`Error::is_loss`] holds if they are not.
+    /// Fails with an error that satisfies [`Error::is_object_lost`] if any is missing.
     pub async fn check(&self, checkpoint: &Name, last: u64) -> Result<(), Error> {
         self.check_parts(&self.checkpoint(checkpoint).await?.parts).await?;
         let pieces = self.pieces_from(checkpoint.last, |_| true).await?;
@@ -99,7 +99,7 @@ impl Line {
         if reached.last < last {
             return Err(Error::Missing(format!("the log after revision {}", reached.revision)));
         }
-        // A lifecycle rule deletes this oldest object first.
+        // The history record is the oldest object, so a bucket lifecycle rule deletes it first.
         match (self.history, self.recorded_history().await?) {
             (Some(history), None) => self.put_history(history).await,
             _ => Ok(()),

@@ -1,40 +1,40 @@
-//! The names of objects. They say enough that a restore can be planned by listing them.
+//! Object names. They encode enough metadata to plan a restore from listings alone.
 
 use std::fmt;
 
 use base::proto::care::{HistoryIdentity, Mark};
 
-/// Of a piece, a folder of pieces, a checkpoint or a trial. They sort by their entries.
+/// The name of a log chunk, chunk directory, checkpoint or restore test. Sorts by log index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    /// The entries of a piece. The others begin after their mark, and have none.
+    /// Index range of a chunk. For other objects the range is empty and starts after their mark.
     pub first: u64,
     pub last: u64,
-    /// In which its writer has led.
+    /// The term of the leader that wrote the object.
     pub term: u64,
-    /// The newest entry up to the last whose revision is known; 0 if that is before the first.
+    /// The latest entry up to `last` whose revision is known, or 0 if it precedes `first`.
     pub index: u64,
     pub revision: i64,
-    /// The time of the last entry.
+    /// Timestamp of the last entry.
     pub unix_ms: i64,
     pub bytes: u64,
     random: u32,
 }
 
 impl Name {
-    /// A new one for what stands at a mark.
+    /// Returns a unique name for an object at `mark`.
     pub fn at(mark: &Mark, term: u64) -> Name {
         let Mark { index, revision, unix_ms, .. } = *mark;
         let (first, last, random) = (index + 1, index, rand::random());
         Name { first, last, term, index, revision, unix_ms, bytes: 0, random }
     }
 
-    /// A new one for the same content, with these entries and bytes.
+    /// Returns a new unique name with the given index range and size.
     pub fn with(self, (first, last): (u64, u64), bytes: u64) -> Name {
         Name { first, last, bytes, random: rand::random(), ..self }
     }
 
-    /// Without the term and the leader of its entry.
+    /// Returns the encoded mark, which lacks the entry's term and leader.
     pub fn mark(&self) -> Mark {
         Mark {
             index: self.index,
@@ -44,7 +44,7 @@ impl Name {
         }
     }
 
-    /// `None` for what somebody else has put there.
+    /// Returns `None` for foreign objects.
     pub(super) fn parse(text: &str) -> Option<Name> {
         let mut parts = text.split('-');
         let mut next = |letter: &str| parts.next()?.strip_prefix(letter)?.parse::<u64>().ok();
@@ -58,7 +58,8 @@ impl Name {
             bytes: next("b")?,
             random: next("")?.try_into().ok()?,
         };
-        // Names are not authenticated. No log gets this far, and the next index must not overflow.
+        // Names are not authenticated. Reject unrealistic indexes so that `index + 1` cannot
+        // overflow.
         let is_in_range = name.first.max(name.last).max(name.index) <= u64::MAX / 2;
         Some(name).filter(|name| is_in_range && name.to_string() == text)
     }
@@ -71,13 +72,13 @@ impl fmt::Display for Name {
     }
 }
 
-/// A new name that holds an identity, so that histories can be listed without the key.
+/// Encodes an identity as a unique name, so that histories can be listed without the key.
 pub(super) fn of_history(history: &HistoryIdentity) -> String {
     let HistoryIdentity { id, origin, parent, revision, index } = history;
     format!("{id:016x}-o{origin}-p{parent:016x}-r{revision}-i{index}-{}", rand::random::<u32>())
 }
 
-/// `None` for what somebody else has put there.
+/// Returns `None` for foreign objects.
 pub(super) fn parse_history(text: &str) -> Option<HistoryIdentity> {
     let mut parts = text.split('-');
     let mut next = |letter: &str| parts.next()?.strip_prefix(letter);

@@ -1,4 +1,4 @@
-//! Choosing the line, the checkpoint and the pieces that a state is made of.
+//! Restore planning: selects the timeline, checkpoint and log chunks for a restore target.
 
 use super::{Error, Goal, History, Line, Name, Stretch};
 use base::proto::{
@@ -6,16 +6,17 @@ use base::proto::{
     mark::time,
 };
 
+/// A checkpoint and the log range to replay on top of it.
 pub struct Plan {
     pub checkpoint: Name,
     pub(super) content: BackupCheckpoint,
     pub stretch: Stretch,
-    /// Why later checkpoints are not used. The state is the same without them.
+    /// Errors of later checkpoints that were skipped. The restored state is unaffected.
     pub skipped: Vec<Error>,
 }
 
 impl History {
-    /// What the backup says of a time, in milliseconds since 1970.
+    /// Returns the backup's coverage of a point in time, given in Unix milliseconds.
     pub async fn coverage(&self, unix_ms: i64) -> Result<Coverage, Error> {
         let mut coverage = Coverage::of(&[], unix_ms);
         for line in &self.lines {
@@ -24,10 +25,10 @@ impl History {
         Ok(coverage)
     }
 
-    /// By the newest line that has the goal.
+    /// Plans a restore from the latest timeline that contains `target`.
     ///
     /// # Errors
-    /// [`Error::Lacks`] says what there is instead.
+    /// Fails with [`Error::NotFound`], describing what is available instead.
     pub async fn plan(&self, goal: Goal) -> Result<Plan, Error> {
         let (mut refusal, mut later) = (None, None::<&Line>);
         for line in self.lines.iter().rev() {
@@ -36,7 +37,7 @@ impl History {
                     let begun = later.filter(|_| plan.stretch.is_open).map(|it| time(it.begun_ms));
                     plan.stretch.missing.extend(begun.map(|begun| {
                         format!(
-                            "the backup was begun anew at {begun}, without a checkpoint that serves"
+                            "the backup was restarted at {begun} without a usable checkpoint"
                         )
                     }));
                     return Ok(plan);
@@ -55,8 +56,8 @@ impl History {
 }
 
 impl Plan {
-    /// From the newest checkpoint that can be read and is before an entry. `None` if there is none
-    /// that is old enough for the goal.
+    /// Plans from the latest readable checkpoint below index `before`. Returns `None` if no
+    /// checkpoint is old enough for `target`.
     pub async fn within(line: &Line, goal: Goal, before: u64) -> Result<Option<Plan>, Error> {
         let (mut checkpoints, mut skipped) = (line.checkpoints().await?, Vec::new());
         checkpoints.retain(|name| goal.admits(name) && name.index < before);
@@ -69,7 +70,7 @@ impl Plan {
         skipped.pop().map_or(Ok(None), Err)
     }
 
-    /// From a checkpoint that is not beyond the goal.
+    /// Plans from `checkpoint`, which must not be later than `target`.
     pub async fn from_checkpoint(line: &Line, checkpoint: Name, goal: Goal) -> Result<Plan, Error> {
         let content = line.checkpoint(&checkpoint).await?;
         let stretch = Stretch::find(line, checkpoint.mark(), goal).await?;
@@ -80,7 +81,7 @@ impl Plan {
         &self.stretch.line
     }
 
-    /// The bytes that it reads.
+    /// Returns the number of bytes that the restore reads.
     pub fn bytes(&self) -> u64 {
         self.checkpoint.bytes.saturating_add(self.stretch.bytes())
     }

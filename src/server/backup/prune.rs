@@ -1,23 +1,24 @@
-//! Deleting what is too old. Checkpoints go first, so that none is left without what it needs.
+//! Backup retention. Checkpoints are deleted first, so that none outlives the objects it needs.
 
 use super::{
     Error, Line,
     timeline::{CHECKPOINTS, HISTORY, LOG, PARTS, TRIALS},
 };
 
-/// A state is too old only if both the wall clock and the leaders' monotonic clocks say so.
+/// Retention cutoff. A state expires only if it is too old by both the wall clock and the leaders'
+/// monotonic clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub since_ms: i64,
-    /// See [`super::End::uptime_ms`].
+    /// See [`super::TimelineEnd::uptime_ms`].
     pub since_uptime_ms: u64,
 }
 
 impl Line {
-    /// Leaves what the retained states are made of, in this line and the earlier ones of its
-    /// history. `proven` is the entry of a checkpoint from which a trial has just reached the
-    /// newest state: that stays in any case.
+    /// Deletes objects that no retained state needs, in this timeline and earlier ones of the same
+    /// history. `verified` is the index of a checkpoint from which a restore test has just reached
+    /// the latest state; it is always kept.
     pub async fn prune(&self, retention: Retention, proven: u64) -> Result<(), Error> {
         let mut lines = Line::all(&self.target, self.cluster).await?;
         lines.truncate(lines.iter().position(|line| line.name() == self.name()).unwrap_or(0));
@@ -38,7 +39,7 @@ impl Line {
         self.trim(retention, proven).await
     }
 
-    /// Deletes what comes before the newest complete checkpoint that is too old, up to an entry.
+    /// Deletes everything before the latest complete, expired checkpoint at or below index `limit`.
     async fn trim(&self, retention: Retention, limit: u64) -> Result<(), Error> {
         let mut checkpoints = self.checkpoints().await?;
         checkpoints.retain(|name| name.unix_ms <= retention.since_ms && name.index <= limit);
@@ -66,7 +67,7 @@ impl Line {
             self.give_up(of).await?;
         }
         let folders = self.names(LOG).await?;
-        // A folder ends about where the next one begins.
+        // A directory ends roughly where the next one starts.
         let ends = folders.iter().skip(1).map(|next| next.last).chain([u64::MAX]);
         let old: Vec<String> = folders
             .iter()

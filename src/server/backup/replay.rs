@@ -1,4 +1,4 @@
-//! Making a state: a checkpoint is imported, and the entries after it are applied.
+//! Restore: imports a checkpoint and replays the log entries after it.
 
 use futures::{Stream, StreamExt, stream};
 use prost::Message;
@@ -16,27 +16,28 @@ use base::{
     proto::care::{BackupPart, BackupPiece, Mark},
 };
 
-/// Objects that are fetched ahead: parts have 8 MiB, pieces 4 MiB at most and mostly next to none.
+/// Number of objects to prefetch. Parts are 8 MiB; log chunks are at most 4 MiB and usually tiny.
 const PARTS_AHEAD: usize = 4;
 const PIECES_AHEAD: usize = 32;
 
-/// A store that has a state of the backup.
+/// A store that holds a state restored from the backup.
 pub struct Restoration {
     storage: Storage,
-    /// The state that it has.
+    /// The position restored so far.
     pub reached: Mark,
-    /// What is lost after that and may belong to the goal, a sentence each.
+    /// Descriptions of lost data after `reached` that may belong to the target.
     pub missing: Vec<String>,
-    /// Why later checkpoints were not used.
+    /// Errors of later checkpoints that were skipped.
     pub skipped: Vec<Error>,
 }
 
 impl Restoration {
-    /// Fills a store, which is replaced as a whole. If a checkpoint turns out damaged, an earlier
-    /// one leads to the same state. `progress` is told the bytes of each object that is done.
+    /// Executes `plan`, replacing all contents of `storage`. If a checkpoint is corrupt, falls back
+    /// to an earlier one, which yields the same state. Calls `progress` with the size of each
+    /// completed object.
     ///
     /// # Errors
-    /// An object that is needed can't be had, or the store can't be written.
+    /// Fails if a required object cannot be read or `storage` cannot be written.
     pub async fn of(
         plan: &Plan,
         storage: Storage,
@@ -70,13 +71,13 @@ impl Restoration {
         &self.storage
     }
 
-    /// The checkpoint alone.
+    /// Imports the checkpoint without replaying the log.
     pub async fn import(
         plan: &Plan,
         storage: Storage,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<Restoration, Error> {
-        // Earlier releases have shipped the credentials of connected clusters.
+        // Earlier releases uploaded the credentials of source clusters.
         let storage = storage.limited_to(Scope::Backup);
         let (content, mut import) = (&plan.content, storage.begin_import()?);
         let mut parts =
@@ -97,10 +98,10 @@ impl Restoration {
         Ok(Restoration { storage, reached, missing: Vec::new(), skipped: Vec::new() })
     }
 
-    /// Goes on to a later state. `seen` is told what each entry did, and by when.
+    /// Replays `range`. Calls `on_apply` with the result and timestamp of each entry.
     ///
     /// # Errors
-    /// [`Error::Lacks`] says how far it has come.
+    /// Fails with [`Error::NotFound`], naming the last state reached, if the replay falls short.
     pub async fn replay(
         &mut self,
         stretch: &Stretch,
@@ -146,7 +147,7 @@ impl Restoration {
         self.conclude(stretch.goal, (self.reached.index < end).then(why))
     }
 
-    /// `gap` is why not all entries were applied.
+    /// Checks that `target` was reached. `gap` is the reason that replay stopped early, if it did.
     fn conclude(&mut self, goal: Goal, gap: Option<String>) -> Result<(), Error> {
         let (reached, revision) = (self.reached, self.reached.revision);
         let why = match (goal, gap) {
@@ -155,7 +156,7 @@ impl Restoration {
                 return Ok(());
             }
             (_, Some(gap)) => gap,
-            // A standby's copy, and a forced recovery, skip revisions.
+            // A standby's copy and a forced recovery both skip revisions.
             (Goal::Revision(_), None) => format!("{goal} is not in the backup"),
             (Goal::Newest | Goal::Index(_), None) => return Ok(()),
         };
@@ -164,8 +165,8 @@ impl Restoration {
         )))
     }
 
-    /// The entries of a piece after the one that was applied last, up to `end`; none if the piece
-    /// does not have that one.
+    /// Returns the entries of `chunk` after the last applied one, up to `end`. Returns none if the
+    /// chunk does not connect to that entry.
     fn following(&self, piece: &BackupPiece, end: u64) -> Vec<Entry> {
         let entries = entries::of_piece(piece).take_while(|entry| entry.id.index <= end);
         match self.reached.id() {
@@ -175,7 +176,7 @@ impl Restoration {
     }
 }
 
-/// Objects in their order. Each is fetched by a task, and so while others are being stored.
+/// Yields objects in order. Each download is a task, so it overlaps with storing earlier objects.
 fn fetched<M: Message + Default + 'static>(
     target: &Target,
     paths: Vec<String>,
@@ -193,7 +194,7 @@ fn fetched<M: Message + Default + 'static>(
     stream::iter(paths).map(fetch).buffered(ahead).map(move |done| done.unwrap_or_else(ended))
 }
 
-/// Applies the entries of the piece at `path` that come before any revision beyond `limit`.
+/// Applies entries of the chunk at `path`, stopping before the revision exceeds `limit`.
 fn apply(
     machine: &mut StateMachine,
     entries: &[Entry],

@@ -1,35 +1,35 @@
-//! The pieces that lead from a state to a later one.
+//! Replay ranges: the log chunks that lead from one state to a later one.
 
 use std::fmt;
 
 use super::{Error, Line, Name, timeline::reach};
 use base::proto::care::{BackupPiece, Mark};
 
-/// Which state is wanted.
+/// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
     Newest,
-    /// The last state with this revision: users and leases change without making one.
+    /// The last state at this revision. Users and leases can change without a new revision.
     Revision(i64),
-    /// That after an entry of the log.
+    /// The state after this log entry.
     Index(u64),
 }
 
 pub struct Stretch {
     pub(super) line: Line,
-    /// In order; some may have the same entries.
+    /// Sorted; may overlap.
     pub(super) pieces: Vec<(Name, String)>,
-    /// No entry after this one is applied. Its revision and time are those of the last piece.
+    /// The last entry to apply. The revision and time are those of the last chunk.
     pub end: Mark,
     pub(super) goal: Goal,
-    /// Whether it stops only because the line has no more.
+    /// Whether the range ends only because the timeline does.
     pub(super) is_open: bool,
-    /// What is lost after its end and may belong to the goal, a sentence each.
+    /// Descriptions of lost data after `end` that may belong to the target.
     pub missing: Vec<String>,
 }
 
 impl Goal {
-    /// Whether the state after a name's last entry may be needed for it.
+    /// Returns whether the state after the last entry of `name` may be needed for this target.
     pub(super) fn admits(self, name: &Name) -> bool {
         match self {
             Goal::Newest => true,
@@ -44,14 +44,16 @@ impl fmt::Display for Goal {
         match self {
             Goal::Newest => f.write_str("the newest state"),
             Goal::Revision(revision) => write!(f, "revision {revision}"),
-            Goal::Index(index) => write!(f, "entry {index} of the log"),
+            Goal::Index(index) => write!(f, "log entry {index}"),
         }
     }
 }
 
 impl Stretch {
+    /// Finds the chunks between `from` and `target`.
+    ///
     /// # Errors
-    /// [`Error::Lacks`] if the line does not reach a revision or an entry.
+    /// Fails with [`Error::NotFound`] if the timeline ends before the target revision or index.
     pub async fn find(line: &Line, from: Mark, goal: Goal) -> Result<Stretch, Error> {
         let mut pieces = line.pieces_from(from.index, |folder| goal.admits(folder)).await?;
         let lost = line.verify_end(&mut pieces).await?;
@@ -70,16 +72,16 @@ impl Stretch {
             let lost = lost.iter().filter(|(name, _)| name.last > last);
             missing.extend(lost.map(|(_, error)| error.to_string()));
             if let Some((name, path)) = beyond.last() {
-                // Pieces are written concurrently, so a leader that dies may leave such a gap.
+                // Chunks are uploaded concurrently, so a leader crash can leave such a gap.
                 let durable = line.target.get::<BackupPiece>(path).await.map(|it| it.durable_index);
                 if !matches!(durable, Ok(Some(index)) if index <= last) {
-                    missing.push(format!("there is more, up to {}, but after a gap", name.mark()));
+                    missing.push(format!("more data, up to {}, follows a gap", name.mark()));
                 }
             }
         }
         let is_short = match goal {
             Goal::Newest => false,
-            // Otherwise only applying the last piece tells its revision.
+            // Otherwise the final revision is known only after applying the last chunk.
             Goal::Revision(it) => end.revision < it && furthest.is_none_or(|it| it.index == last),
             Goal::Index(index) => last < index,
         };
@@ -94,7 +96,7 @@ impl Stretch {
         Ok(Stretch { line: line.clone(), pieces, end, goal, is_open, missing })
     }
 
-    /// Bytes of its pieces.
+    /// Returns the total size of the chunks.
     pub fn bytes(&self) -> u64 {
         self.pieces.iter().map(|(name, _)| name.bytes).fold(0, u64::saturating_add)
     }

@@ -1,4 +1,5 @@
-//! The objects of a backup: written once, read back, and encrypted. Names are relative to its URL.
+//! Backup store: encrypted, write-once objects that are verified by reading them back. Names are
+//! relative to the backup URL.
 
 use std::{
     sync::{
@@ -22,28 +23,28 @@ use super::{
 use crate::storage::off_thread;
 use base::panics::contain;
 
-/// How long one request may take; a directory that hangs has no limit of its own.
+/// Timeout per request. A hung file system has no timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How often something is asked for before it counts as unreachable or damaged, and the pause in
-/// between.
+/// Read attempts before an object is considered unreachable or corrupt, and the backoff step
+/// between them.
 const READS: u32 = 5;
 const READ_AGAIN: Duration = Duration::from_millis(50);
 
-/// The longest pause before a busy store is asked again.
+/// Maximum backoff between retries against a busy store.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Clones share the connections.
+/// Handle to a backup store. Cheap to clone.
 #[derive(Clone)]
 pub struct Target {
     client: Arc<Client>,
-    /// Without secrets.
+    /// The URL with secrets redacted.
     url: Arc<str>,
     key: Option<Arc<Key>>,
     patience: Option<Arc<Patience>>,
 }
 
-/// How a tool waits for a busy store.
+/// Extended retries against a busy store, for command-line tools.
 struct Patience {
     limit: Duration,
     notify: fn(&Error),
@@ -52,10 +53,10 @@ struct Patience {
 }
 
 impl Target {
-    /// Reads the files that `access` names, and asks nobody yet.
+    /// Reads the key and credential files. Sends no requests.
     ///
     /// # Errors
-    /// [`Error::Setting`].
+    /// Fails with [`Error::Config`] if the configuration is invalid.
     pub fn open(access: &Access) -> Result<Target, Error> {
         let client = Arc::new(Client::new(access)?);
         let key = access.key_file.as_deref().map(Key::read).transpose()?.map(Arc::new);
@@ -67,8 +68,8 @@ impl Target {
         })
     }
 
-    /// Makes each read wait up to `limit` for a store that is busy, or that has answered before.
-    /// `notify` is called when that first happens.
+    /// Retries each read for up to `limit` if the store is busy or has responded before. Calls
+    /// `notify` on the first such retry.
     pub fn waiting(self, limit: Duration, notify: fn(&Error)) -> Target {
         let (has_notified, has_answered) = Default::default();
         let patience = Arc::new(Patience { limit, notify, has_notified, has_answered });
@@ -79,7 +80,7 @@ impl Target {
         &self.url
     }
 
-    /// Returns once the object has been read back. After an error the name is not to be used again.
+    /// Writes an object and verifies it by reading it back. After an error, do not reuse `name`.
     pub(super) async fn put(
         &self,
         name: &str,
@@ -96,13 +97,15 @@ impl Target {
         if self.bytes(name).await? == object {
             return Ok(());
         }
-        // If that fails, too, a restore passes over it.
+        // If the delete fails too, a restore skips the object.
         let _ = self.delete(vec![name.to_owned()]).await;
         Err(Error::Damaged(name.to_owned()))
     }
 
+    /// Reads and decrypts an object.
+    ///
     /// # Errors
-    /// It can't be had, or is not what was written under that name with this key.
+    /// Fails if the object cannot be fetched, or was not written under this name with this key.
     pub async fn get<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Error> {
         self.patiently(|| async {
             let (key, object, name) = (self.key()?, self.bytes(name).await?, name.to_owned());
@@ -111,14 +114,14 @@ impl Target {
         .await
     }
 
-    /// The last parts of the names of the folders in a folder, and of its objects.
+    /// Returns the base names of the subdirectories and objects in `dir`.
     pub(super) async fn list(&self, folder: &str) -> Result<Vec<String>, Error> {
         let found = self.listing(folder).await?;
         let paths = found.common_prefixes.iter().chain(found.objects.iter().map(|it| &it.location));
         Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
     }
 
-    /// The bytes of the objects in a folder.
+    /// Returns the total size of the objects in `dir`.
     pub(super) async fn size(&self, folder: &str) -> Result<u64, Error> {
         Ok(self.listing(folder).await?.objects.iter().map(|object| object.size).sum())
     }
@@ -129,7 +132,7 @@ impl Target {
         self.patiently(|| self.ask(folder, list())).await
     }
 
-    /// Deletes the objects of a folder that has no folders.
+    /// Deletes all objects in `dir`, which must have no subdirectories.
     pub(super) async fn clear(&self, folder: &str) -> Result<(), Error> {
         let names = self.list(folder).await?;
         self.delete(names.iter().map(|name| format!("{folder}/{name}")).collect()).await
@@ -163,7 +166,7 @@ impl Target {
             }
             Ok(Ok(Err(error))) => cause(&error),
             Ok(Err(panic)) => panic.to_string(),
-            Err(_) => format!("no answer within {TIMEOUT:?}"),
+            Err(_) => format!("timed out after {TIMEOUT:?}"),
         };
         Err(Error::Unreachable(format!("{}: {why}", self.url())))
     }
@@ -189,7 +192,7 @@ impl Target {
     }
 
     fn key(&self) -> Result<Arc<Key>, Error> {
-        self.key.clone().ok_or_else(|| Error::Setting("--backup-key-file is needed".to_owned()))
+        self.key.clone().ok_or_else(|| Error::Setting("--backup-key-file is required".to_owned()))
     }
 
     fn path(&self, name: &str) -> Path {
@@ -202,7 +205,7 @@ impl Patience {
         let Error::Unreachable(text) = error else { return false };
         let is_transient = match http_status(text) {
             Some(status) => matches!(status, 408 | 429 | 500 | 502..=504),
-            // Otherwise the address is more likely wrong.
+            // If the store has never responded, the address is probably wrong.
             None => self.has_answered.load(Ordering::Relaxed),
         };
         let waits = is_transient && since.elapsed() < self.limit;
@@ -213,8 +216,8 @@ impl Patience {
     }
 }
 
-/// The innermost error. Those around it name the object and how long it took, and so are new each
-/// time.
+/// Returns the innermost error. The outer ones include the object name and elapsed time, and so
+/// differ on every attempt.
 fn cause(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.last().unwrap_or(error).to_string()

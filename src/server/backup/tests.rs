@@ -1,4 +1,4 @@
-//! Lines in a directory, with objects that are missing, damaged or there twice.
+//! Tests of timelines in a local directory with missing, corrupt or duplicate objects.
 
 use std::{fs, path::PathBuf};
 
@@ -22,7 +22,7 @@ use base::{
     types::ClusterId,
 };
 
-/// A backup of a log whose entry n is a put that makes revision n + 1, at second n.
+/// A backup in which log entry n is a put that creates revision n + 1 at second n.
 struct Scene {
     dir: TempDir,
     line: Line,
@@ -50,7 +50,7 @@ fn target(dir: &TempDir, key: &[u8]) -> Result<Target, Error> {
 }
 
 impl Scene {
-    /// With a checkpoint at entry 1.
+    /// Creates a backup with a checkpoint at entry 1.
     async fn new() -> Scene {
         let dir = TempDir::new().unwrap();
         let line = Line::new(&target(&dir, &[b'a'; 32]).unwrap(), ClusterId(7), &mark(1), 9);
@@ -59,7 +59,7 @@ impl Scene {
         scene
     }
 
-    /// Returns the file of its part.
+    /// Writes a checkpoint and returns the path of its only part.
     async fn checkpoint(&self, index: u64) -> PathBuf {
         let (storage, name) = (Storage::open(Place::Memory).unwrap(), Name::at(&mark(index), 1));
         let entry = |index| Entry {
@@ -82,7 +82,8 @@ impl Scene {
         self.dir.path().join("backup").join(part)
     }
 
-    /// As earlier releases wrote it, with a mark at each even entry and its last. Returns its file.
+    /// Writes a chunk in the format of earlier releases, with marks at even entries and the last
+    /// entry. Returns its path.
     async fn piece(&self, first: u64, last: u64) -> PathBuf {
         let entry = |index| BackupEntry { term: 1, node: 1, kind: 1, payload: payload(index) };
         let piece = BackupPiece {
@@ -98,7 +99,7 @@ impl Scene {
         folder.join(name.to_string())
     }
 
-    /// The revision that is restored, and what is said to be missing.
+    /// Returns the restored revision and the reported gaps.
     async fn restore(&self, goal: Goal) -> Result<(i64, String), Error> {
         let plan = self.history().await?.plan(goal).await?;
         let made = Restoration::of(&plan, Storage::open(Place::Memory)?, &mut |_| ()).await?;
@@ -111,13 +112,13 @@ impl Scene {
         History::choose(&self.line.target, &Choice::default()).await
     }
 
-    /// The revision at a time, if that is covered.
+    /// Returns the revision at `unix_ms`, if the backup covers that time.
     async fn at(&self, unix_ms: i64) -> Option<i64> {
         let coverage = self.history().await.unwrap().coverage(unix_ms).await.unwrap();
         Some(self.revision(Goal::Index(coverage.state(false, "").ok()?.index)).await)
     }
 
-    /// Records that the line belongs to a history.
+    /// Assigns the timeline to `history`.
     async fn label(&mut self, history: HistoryIdentity) {
         self.line.put_history(history).await.unwrap();
         self.line.history = Some(history);
@@ -172,7 +173,7 @@ async fn what_is_lost_at_the_end_is_said_before_and_the_next_leader_goes_on_ther
     scene.piece(6, 7).await;
     let (revision, missing) = scene.restore(Goal::Newest).await.unwrap();
     assert!(
-        revision == 4 && missing.contains("is damaged; there is more, up to revision 8"),
+        revision == 4 && missing.contains("is corrupt; more data, up to revision 8"),
         "{missing}"
     );
     assert_eq!(scene.line.end().await.unwrap().unwrap().mark, mark(3));
@@ -189,10 +190,10 @@ async fn a_damaged_checkpoint_is_passed_over_and_a_damaged_piece_says_what_is_le
     }
     flip(&scene.checkpoint(6).await);
     assert_eq!(scene.revision(Goal::Newest).await, 20);
-    // Whole in itself, but under another name.
+    // An intact object under the wrong name.
     fs::copy(&files[3], &files[2]).unwrap();
     scene
-        .refuses(Goal::Newest, "is damaged; revision 4 of 1970-01-01T00:00:03.000Z is the last")
+        .refuses(Goal::Newest, "is corrupt; revision 4 of 1970-01-01T00:00:03.000Z is the last")
         .await;
 }
 
@@ -277,7 +278,7 @@ async fn pruning_leaves_every_state_since_its_time_and_the_proven_one() {
         scene.checkpoint(first + 2).await;
     }
     scene.label(HistoryIdentity::default()).await;
-    // A clock that is ahead.
+    // The wall clock is ahead.
     scene.prune(i64::MAX, 1000, 12).await;
     assert_eq!(scene.at(1000).await, Some(2));
     scene.prune(9000, u64::MAX, 12).await;

@@ -1,28 +1,29 @@
-//! Finding a time in a line.
+//! Point-in-time lookup in a timeline.
 //!
-//! Times rise within a folder: an entry at which they go back has a folder of its own. So the names
-//! of folders and pieces show every place where the log passes a time, and only those are read.
+//! Timestamps never decrease within a directory, because an entry whose time goes backwards gets
+//! its own directory. Directory and chunk names therefore reveal every point at which the log
+//! crosses a given time, and only those chunks are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Error, Line, Name, entries, timeline::LOG};
 use base::proto::care::{BackupPiece, Coverage, Mark};
 
-/// Folders whose first pieces are read in search of the nearest covered times.
+/// Number of directories whose first chunk is read to find the nearest covered times.
 const NEAR_FOLDERS: usize = 16;
 
-/// The marks of a line that are known so far, by their entries.
+/// The marks of a timeline collected so far, by log index.
 #[derive(Default)]
 struct Outline {
     marks: BTreeMap<u64, Mark>,
-    /// Those whose state is known to have lasted until the next mark.
+    /// Indexes whose state is known to last until the next mark.
     followed: BTreeSet<u64>,
-    /// The entries that names give a time for.
+    /// Indexes whose time appears in an object name.
     named: BTreeSet<u64>,
 }
 
 impl Line {
-    /// What it says of a time, from its oldest checkpoint on.
+    /// Returns this timeline's coverage of `unix_ms`, starting at its oldest checkpoint.
     pub(super) async fn coverage(&self, unix_ms: i64) -> Result<Coverage, Error> {
         let Some(oldest) = self.checkpoints().await?.first().copied() else {
             return Ok(Coverage::of(&[], unix_ms));
@@ -38,7 +39,7 @@ impl Line {
             for (at, (name, path)) in pieces.iter().enumerate() {
                 outline.add_name(name);
                 if passes(&before, name) || at + 1 == pieces.len() {
-                    // Two leaders have written the same entries, each with marks of its own.
+                    // Two leaders uploaded the same entries, each with its own marks.
                     if at > 0 && name.first <= before.last {
                         outline.add_piece(self.target.get(&pieces[at - 1].1).await)?;
                     }
@@ -75,7 +76,7 @@ impl Outline {
         let Some(piece) = unless_lost(read)? else { return Ok(()) };
         let mut marks = entries::marks(&piece);
         let span = marks[0].index..marks[marks.len() - 1].index;
-        // An earlier release may have carried the time of an earlier entry over.
+        // Earlier releases may have carried over the time of a previous entry.
         if piece.durable_index.is_none() && !self.named.contains(&marks[0].index) {
             marks.remove(0);
         }

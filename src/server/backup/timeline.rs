@@ -1,4 +1,4 @@
-//! A part of a history without a gap: finding it, adding to it, and where it ends.
+//! Backup timelines (gapless parts of a history): listing, appending and finding the end.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use base::{
     types::ClusterId,
 };
 
-/// Pieces that a leader writes at a time. So many at the end of a line may be missing, or be
-/// something else than what was written.
+/// Maximum concurrent log chunk uploads. Up to this many chunks at the end of a timeline may be
+/// missing or corrupt.
 pub const PIECES_UNDER_WAY: usize = 8;
 
-/// Folders that are listed at a time.
+/// Maximum concurrent directory listings.
 const LISTINGS_AT_ONCE: usize = 16;
 
 pub(super) const HISTORY: &str = "history";
@@ -23,38 +23,39 @@ pub(super) const CHECKPOINTS: &str = "checkpoints";
 pub(super) const PARTS: &str = "parts";
 pub(super) const TRIALS: &str = "trials";
 
+/// Handle to one timeline in a backup store.
 #[derive(Clone)]
 pub struct Line {
     pub(super) target: Target,
     pub cluster: ClusterId,
     pub begun_ms: i64,
     term: u64,
-    /// Of the member that began it. Clusters that are founded with the same flags have the same
-    /// ids and terms, but not this.
+    /// Incarnation of the member that started the timeline. Distinguishes clusters bootstrapped
+    /// with the same flags, whose IDs and terms are equal.
     pub incarnation: u64,
-    /// `None` if an earlier release has begun it, or the record is lost.
+    /// `None` if an earlier release started the timeline or the record is lost.
     pub history: Option<HistoryIdentity>,
 }
 
-/// Where a line ends.
+/// The end of a timeline.
 #[derive(Debug, PartialEq)]
 pub struct End {
-    /// The entry up to which it has no gap, with the last revision that it knows of.
+    /// The last entry before any gap, with the last known revision.
     pub mark: Mark,
-    /// That entry, unless the line ends with a checkpoint.
+    /// The entry at `mark`, or `None` if the timeline ends with a checkpoint.
     pub entry: Option<BackupEntry>,
     /// See [`BackupPiece::uptime_ms`].
     pub uptime_ms: u64,
 }
 
 impl Line {
-    /// One that has no objects yet.
+    /// Creates a handle without writing any objects.
     pub fn new(target: &Target, cluster: ClusterId, begun: &Mark, incarnation: u64) -> Line {
         let (target, begun_ms, term) = (target.clone(), begun.unix_ms, begun.term);
         Line { target, cluster, begun_ms, term, incarnation, history: None }
     }
 
-    /// The clusters that have something in a backup.
+    /// Lists the clusters that have objects in the store.
     pub async fn clusters(target: &Target) -> Result<Vec<ClusterId>, Error> {
         let names = target.list("").await?;
         let id = |name: &String| {
@@ -64,7 +65,8 @@ impl Line {
         Ok(names.iter().filter_map(id).collect())
     }
 
-    /// Those of a cluster id. Within a history the oldest is first, whatever the clocks have said.
+    /// Lists the timelines of a cluster. Within a history they are oldest first, regardless of
+    /// clock errors.
     pub async fn all(target: &Target, cluster: ClusterId) -> Result<Vec<Line>, Error> {
         let line = |name: &String| {
             let (begun_ms, rest) = name.split_once("-t")?;
@@ -90,7 +92,7 @@ impl Line {
         Ok(names.iter().filter_map(|it| name::parse_history(it)).min_by_key(|it| it.id))
     }
 
-    /// Records which history it belongs to.
+    /// Records the history that this timeline belongs to.
     pub async fn put_history(&self, history: HistoryIdentity) -> Result<(), Error> {
         let path = format!("{}/{HISTORY}/{}", self.name(), name::of_history(&history));
         self.target.put(&path, history).await
@@ -105,7 +107,7 @@ impl Line {
         format!("{}/{folder}/{name}", self.name())
     }
 
-    /// What is in one of its folders, in order.
+    /// Returns the sorted names in a directory of this timeline.
     pub(super) async fn names(&self, folder: &str) -> Result<Vec<Name>, Error> {
         let names = self.target.list(&format!("{}/{folder}", self.name())).await?;
         let names: BTreeSet<Name> = names.iter().filter_map(|name| Name::parse(name)).collect();
@@ -116,7 +118,7 @@ impl Line {
         self.names(CHECKPOINTS).await
     }
 
-    /// The name by which [`Target::get`] reads a checkpoint.
+    /// Returns the path of a checkpoint for [`BackupStore::get`].
     pub fn checkpoint_path(&self, name: &Name) -> String {
         self.path(CHECKPOINTS, name)
     }
@@ -129,14 +131,15 @@ impl Line {
         Ok(self.names(TRIALS).await?.pop())
     }
 
-    /// The pieces of a folder with their paths, in order.
+    /// Returns the sorted log chunks of a directory, with their paths.
     pub(super) async fn pieces(&self, folder: &Name) -> Result<Vec<(Name, String)>, Error> {
         let folder = format!("{LOG}/{folder}");
         let names = self.names(&folder).await?;
         Ok(names.into_iter().map(|name| (name, self.path(&folder, &name))).collect())
     }
 
-    /// Takes those out of a line's last pieces that can't be read, and returns them with why.
+    /// Reads the last chunks of a timeline. Removes those that are missing or corrupt from `chunks`
+    /// and returns them with their errors.
     pub(super) async fn verify_end(
         &self,
         pieces: &mut Vec<(Name, String)>,
@@ -157,7 +160,8 @@ impl Line {
         Ok(lost)
     }
 
-    /// `None` if it has nothing. A folder is begun only when all before it is there.
+    /// Returns the end of the timeline, or `None` if it is empty. Relies on a directory being
+    /// started only after all earlier chunks are uploaded.
     pub async fn end(&self) -> Result<Option<End>, Error> {
         for folder in self.names(LOG).await?.iter().rev() {
             let mut pieces = self.pieces(folder).await?;
@@ -178,12 +182,12 @@ impl Line {
         Ok(mark.map(|mark| End { mark, entry: None, uptime_ms }))
     }
 
-    /// Whether it has neither pieces nor checkpoints.
+    /// Returns whether the timeline has no log chunks and no checkpoints.
     pub async fn is_empty(&self) -> Result<bool, Error> {
         Ok(self.names(LOG).await?.is_empty() && self.checkpoints().await?.is_empty())
     }
 
-    /// The names of its first and its last state, whatever is missing in between.
+    /// Returns the names of the first and last states, ignoring gaps.
     pub(super) async fn extent(&self) -> Result<(Name, Name), Error> {
         let mut names = self.names(LOG).await?;
         if let Some(folder) = names.last() {
@@ -194,20 +198,20 @@ impl Line {
         Ok(names.first().copied().zip(names.pop()).unwrap_or_default())
     }
 
-    /// The names of the pieces that go beyond an entry.
+    /// Returns the names of the chunks that have entries after `index`.
     pub async fn pieces_after(&self, index: u64) -> Result<Vec<Name>, Error> {
         let pieces = self.pieces_from(index, |_| true).await?;
         Ok(pieces.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// The same with their paths, in order, as far as folders are wanted.
+    /// Like `chunks_after`, but with paths, and skips later directories that fail `is_wanted`.
     pub(super) async fn pieces_from(
         &self,
         index: u64,
         is_wanted: impl Fn(&Name) -> bool,
     ) -> Result<Vec<(Name, String)>, Error> {
         let folders = self.names(LOG).await?;
-        // One more: a deposed leader's may go further than that of its successor.
+        // Go back one more directory: a deposed leader's may extend beyond its successor's.
         let skipped = folders.partition_point(|folder| folder.last <= index).saturating_sub(2);
         let mut wanted = folders[skipped..].to_vec();
         wanted.retain(|folder| folder.last <= index || is_wanted(folder));
@@ -229,7 +233,7 @@ impl Line {
         self.target.put(&format!("{}/{name}", self.path(LOG, folder)), piece).await
     }
 
-    /// `of` is the name of a checkpoint to come. Returns the part's path.
+    /// Uploads a part of the pending checkpoint `name` and returns the part's path.
     pub async fn put_part(
         &self,
         (of, number): (&Name, usize),
@@ -239,7 +243,7 @@ impl Line {
         self.target.put(&path, part).await.map(|()| path)
     }
 
-    /// Deletes the parts of a checkpoint that is given up.
+    /// Deletes the parts of an abandoned checkpoint.
     pub async fn give_up(&self, of: &Name) -> Result<(), Error> {
         self.target.clear(&self.path(PARTS, of)).await
     }
@@ -257,7 +261,7 @@ impl Line {
     }
 }
 
-/// The piece that goes furthest without a gap after an entry; `pieces` are in order.
+/// Returns the last chunk that is contiguous with `index`. `chunks` must be sorted.
 pub(super) fn reach(mut index: u64, pieces: &[(Name, String)]) -> Option<&(Name, String)> {
     let mut furthest = None;
     for piece in pieces {

@@ -1,7 +1,7 @@
-//! What a cluster does to look after itself: backups, finding damage, and letting members join.
+//! Cluster self-maintenance: backup, corruption detection and member joins.
 //!
-//! None of it needs a new format of commands. Members ask each other ([`Care::ask`]), and one of
-//! an older release that does not know the questions is passed over.
+//! None of this requires a new command format. Members coordinate through peer RPCs, and skip
+//! members of older releases that do not support a request.
 
 mod overview;
 
@@ -38,41 +38,42 @@ use base::{
     types::{Identity, MemberId, Revision},
 };
 
-/// How long a member may take to say what it has in memory.
+/// Timeout for peer requests that are served from memory.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a member is told about all this.
+/// Configuration for backup, integrity checks and joining.
 #[derive(Clone, Default)]
 pub struct Options {
     pub backup: Option<Target>,
-    /// Whether it can ask to join: then it sees to its own promotion, and gives up damaged data.
+    /// Whether the member can request to join. If so, it gets itself promoted, and rejoins if its
+    /// data is corrupt.
     pub joins: bool,
     pub admits: Admits,
-    /// Whether it has `--auto-compaction-retention`.
+    /// Whether `--auto-compaction-retention` is set.
     pub compacts: bool,
-    /// The names of the flags that were set.
+    /// Names of the explicitly set flags.
     pub flags: Vec<String>,
-    /// Whether the data directory is still there.
+    /// Checks that the data directory still exists.
     pub is_intact: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
-    /// How often a member has started on the data directory, this start included; 0 if unknown.
+    /// Number of starts on this data directory, including this one; 0 if unknown.
     pub start_number: u64,
-    /// The program that restores a connected cluster from a snapshot.
+    /// The binary that rebuilds a source cluster from a snapshot.
     pub rebuild_source_with: Option<PathBuf>,
-    /// Where a trial restore, or that snapshot, may be made.
+    /// Scratch directory for restore tests and for that snapshot.
     pub scratch: Option<PathBuf>,
 }
 
-/// Clones share everything.
+/// Handle for admin operations. Cheap to clone.
 #[derive(Clone)]
 pub struct Care(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {
     parts: Parts,
-    /// Whether other members' clocks contradict this one's, and no quorum confirms it.
+    /// Whether other members' clocks disagree with the local clock and no quorum confirms it.
     pub(super) clock_drifts: watch::Sender<bool>,
     pub(super) backup: watch::Sender<crate::node::backup::Progress>,
     pub(super) damage: watch::Sender<Option<crate::node::integrity::scrub::Damage>>,
-    /// How this member's keys differ from those of a majority of the voters, once they do.
+    /// Describes how the local keys differ from the voter majority's, if they do.
     pub(super) outvoted: watch::Sender<Option<String>>,
     pub(super) admissions: Mutex<crate::node::membership::join::Memory>,
     survey: overview::Surveyor,
@@ -85,7 +86,7 @@ pub(crate) struct Parts {
     pub(crate) name: String,
     pub(crate) labels: Labels,
     pub(crate) settings: Settings,
-    /// Where the data is, and the log.
+    /// The data and log directories.
     pub(crate) places: Vec<PathBuf>,
     pub(crate) raft: Raft,
     pub(crate) storage: Storage,
@@ -96,16 +97,17 @@ pub(crate) struct Parts {
     pub(crate) end: watch::Sender<Option<Ended>>,
 }
 
-/// Takes other members' questions. It does not keep [`Care`] alive, which needs what holds this.
+/// Handles admin RPCs from peers. Holds a weak reference to avoid a cycle with [`Admin`].
 #[derive(Clone, Default)]
 pub(crate) struct Reception(Arc<OnceLock<Weak<Shared>>>);
 
-/// Why a member has not answered.
+/// The reason an admin RPC to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unanswered {
+    /// Peers match on this message, so it must not change.
     #[error("its release does not know this")]
     Older,
-    #[error("it does not answer")]
+    #[error("no response")]
     Silent,
     #[error("{0}")]
     Trouble(String),
@@ -128,12 +130,12 @@ impl Reception {
 }
 
 impl Care {
-    /// The handle, and the work behind it.
+    /// Returns the handle and the future that runs its background tasks.
     pub(crate) fn new(parts: Parts, reception: &Reception) -> (Care, BoxFuture<'static, ()>) {
         let (clock_drifts, backup, damage, outvoted, admissions, survey) = Default::default();
         let shared = Shared { parts, clock_drifts, backup, damage, outvoted, admissions, survey };
         let care = Care(Arc::new(shared));
-        // It is set only here.
+        // Cannot fail: this is the only writer.
         let _ = reception.0.set(Arc::downgrade(&care.0));
         let own = care.clone();
         let work = async move {
@@ -150,17 +152,17 @@ impl Care {
         (care, work.boxed())
     }
 
-    /// What each member that answers says of itself.
+    /// Returns the status of each member that responds.
     pub async fn status(&self) -> Vec<MemberCare> {
         let answers =
             self.ask_all(Question::Status(CareStatusRequest::default()), ANSWER_TIMEOUT).await;
         answers.into_iter().filter_map(|(_, answer)| answer.ok()?.status).collect()
     }
 
-    /// The same, after the leader has checked that the objects of its backup are there.
+    /// Like `status`, but the leader first checks that its backup objects exist.
     ///
     /// # Errors
-    /// The leader does not answer that.
+    /// Fails if the leader does not respond to the check.
     pub async fn checked_status(&self) -> Result<Vec<MemberCare>, Error> {
         let mut all = self.status().await;
         for leader in all.iter_mut().filter(|member| member.backup.is_some()) {
@@ -172,16 +174,16 @@ impl Care {
         Ok(all)
     }
 
-    /// The state at a time, as earlier releases ask for it.
+    /// Resolves a point in time to a mark, for clients of earlier releases.
     pub async fn moment(&self, unix_ms: i64) -> Option<Mark> {
         let coverage = self.resolve(ResolveRequest { unix_ms, ago_ms: None }).await.ok()?;
         coverage.state(false, "").ok()
     }
 
-    /// A page of the versions of a key.
+    /// Returns a page of a key's version history.
     ///
     /// # Errors
-    /// This member is not as fresh as asked in time, or the store can't be read.
+    /// Fails if the member does not reach `freshness` in time or the store cannot be read.
     pub async fn history(
         &self,
         asked: HistoryRequest,
@@ -211,7 +213,7 @@ impl Care {
         id == raft.id() || raft.connected_for(id, Duration::ZERO)
     }
 
-    /// As people know a member.
+    /// Returns a member's display name.
     pub(super) fn name_of(&self, id: MemberId) -> String {
         self.members().name(id)
     }
@@ -236,7 +238,7 @@ impl Care {
         }
     }
 
-    /// Boxed, since some answers take questions.
+    /// Boxed because some handlers send requests themselves, which makes this recursive.
     fn answer(
         &self,
         from: MemberId,
@@ -263,7 +265,7 @@ impl Care {
         })
     }
 
-    /// Asks a member, which may be this one.
+    /// Sends a request to `member`, which may be the local member.
     pub(super) async fn ask(
         &self,
         member: MemberId,
@@ -288,7 +290,7 @@ impl Care {
         }
     }
 
-    /// Asks all members that are connected.
+    /// Sends a request to all connected members.
     pub(super) async fn ask_all(
         &self,
         question: Question,

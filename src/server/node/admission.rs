@@ -1,16 +1,16 @@
-//! The one path by which a client's request gets in, whatever protocol has brought it:
+//! Admission control. Every client request takes these steps, whatever its protocol:
 //!
-//! 1. **Authenticate**: who is it?
-//! 2. **Authorise**: may it do this? A denied request reaches no later step and never enters the
-//!    log, so it learns nothing about keys, quotas or budgets, and spends nobody's.
-//! 3. **Check quotas**: that of the store, and the limits on prefixes.
-//! 4. **Apply rate limits**: wait for the budgets of the tenants whose keys it touches.
+//! 1. **Authenticate** the caller.
+//! 2. **Authorize** the request. A denied request reaches no later step and never enters the log,
+//!    so it reveals nothing about keys, quotas or rate limits, and consumes none of them.
+//! 3. **Check quotas**: the storage quota and prefix quotas.
+//! 4. **Apply rate limits** of the tenants whose keys the request touches.
 //!
-//! Requests about members, users and maintenance have no quota and no price, and end at step 2.
-//! Permissions and limits can change while a request is under way, so the state machine checks them
-//! again when it applies a command, and a read is checked again in the view that answers it.
+//! Membership, auth and maintenance requests have no quota or cost and stop after step 2.
+//! Permissions and quotas can change while a request is in flight, so the state machine rechecks a
+//! command when it is applied, and a read is rechecked against the view that serves it.
 //!
-//! Services can't reach the checks of [`Credentials`], and can't propose without a [`Permit`].
+//! Services cannot call the checks of [`Authenticator`] directly, or propose without a [`Permit`].
 
 mod requests;
 
@@ -25,7 +25,7 @@ use crate::{
 };
 use base::{proto::etcdserverpb::WatchCreateRequest, telemetry::METERS, types::KeyRange};
 
-/// Admits requests. Clones share everything.
+/// Runs the admission steps. Cheap to clone.
 #[derive(Clone)]
 pub struct Admission {
     credentials: Credentials,
@@ -38,12 +38,12 @@ pub struct Admission {
 /// Proof that a request has been admitted.
 pub struct Permit {
     caller: Caller,
-    /// `None` while nothing is priced.
+    /// `None` if no rate limit applies.
     pub charge: Option<Box<Charge>>,
 }
 
 impl Permit {
-    /// In whose name a command is proposed.
+    /// Returns the user on whose behalf the command is proposed.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
@@ -66,15 +66,15 @@ impl Admission {
         }
     }
 
-    /// Whether requests are priced, and so may wait here.
+    /// Returns whether rate limiting is enabled, in which case admission may block.
     pub fn has_budgets(&self) -> bool {
         self.throughput.is_on()
     }
 
-    /// Takes a valid request about keys or leases through all four steps.
+    /// Runs all 4 steps for a validated key or lease request.
     ///
     /// # Errors
-    /// The refusal of the first step that has one. Nothing of the request has happened.
+    /// Fails with the first step's rejection. The request has then had no effect.
     pub async fn admit(&self, who: &Who, request: &impl Admissible) -> Result<Permit, Error> {
         if let Some(permit) = self.admit_unpriced_read(request) {
             return Ok(permit);
@@ -83,23 +83,25 @@ impl Admission {
         let caller = self.admit_to_store(who, request, bytes).await?;
         self.space.check_alarm(bytes).await?;
         match self.has_budgets() {
-            // Boxed, so that requests without budgets don't carry its state.
+            // Boxed to keep the future small when rate limiting is off.
             true => Box::pin(self.admit_to_tenants(who, caller, request)).await,
             false => Ok(Permit { caller, charge: None }),
         }
     }
 
-    /// Without budgets a read has no steps 3 and 4, so the check in its view is early enough.
+    /// Fast path for reads while rate limiting is off. Steps 3 and 4 do not apply, so the
+    /// permission check in the read's view is early enough.
     pub fn admit_unpriced_read(&self, request: &impl Admissible) -> Option<Permit> {
         (request.checked_in_view().is_some() && !self.has_budgets())
             .then(|| Permit { caller: Caller::default(), charge: None })
     }
 
-    /// For an invalid request. etcd checks the quota before the request, so a lack of space is
-    /// reported instead of the fault; but here only to a caller with permission.
+    /// Checks the quota for an invalid request. etcd checks the quota before validating, and so
+    /// reports a full store instead of the validation error. Orrery does so only for authorized
+    /// callers.
     ///
     /// # Errors
-    /// There is no space for it.
+    /// Fails if the request exceeds the storage quota.
     pub async fn check_invalid(&self, who: &Who, request: &impl Admissible) -> Result<(), Error> {
         let bytes = request.space();
         if bytes == 0 {
@@ -129,19 +131,19 @@ impl Admission {
         caller: Caller,
         request: &impl Admissible,
     ) -> Result<Permit, Error> {
-        // Predicting what a long transaction does is work that it has not paid for.
+        // Dry-running a large transaction is work that has not been charged yet.
         if let Some(write) = request.write().filter(|_| request.is_short()) {
             self.throughput.check_limits(write).await?;
         }
         let charge =
             self.throughput.acquire(&self.throughput.payer(who, &caller.user), request).await?;
-        // At a standby, and beside a member of an earlier release, this check is the last.
+        // Apply does not recheck on a standby, or while a member runs an earlier release.
         let is_last =
             || !self.throughput.are_limits_exact() || !self.passage.stage().takes_writes();
         if let Some((write, charge)) = request.write().zip(charge.as_ref()).filter(|_| is_last()) {
             charge.meter().around(self.throughput.check_limits(write)).await?;
         }
-        // A command is refused if any user or role has changed since its caller was authenticated.
+        // Apply rejects a command if any user or role changed after its caller was authenticated.
         let caller = match self.credentials.is_current(&caller)? {
             true => caller,
             false => self.authenticate(who).await?,
@@ -149,19 +151,20 @@ impl Admission {
         Ok(Permit { caller, charge: charge.map(Box::new) })
     }
 
-    /// Admits a command that only root may propose, and that has no price.
+    /// Admits a root-only command that is exempt from rate limits.
     ///
     /// # Errors
-    /// The caller is not root.
+    /// Fails if the caller is not root.
     pub async fn admit_root(&self, who: &Who) -> Result<Permit, Error> {
         let caller = self.authorise(who, Freshness::Linearizable, |judge| judge.root()).await?;
         Ok(Permit { caller, charge: None })
     }
 
-    /// Admits a watcher of `range`. As in etcd it continues if its user loses the permission.
+    /// Admits a watch on `range`. As in etcd, the watch continues if the permission is later
+    /// revoked.
     ///
     /// # Errors
-    /// The caller may not read the range, or its tenant's queue is full.
+    /// Fails if the caller may not read the range or the tenant's queue is full.
     pub async fn admit_watcher(
         &self,
         who: &Who,
@@ -178,21 +181,22 @@ impl Admission {
         Ok(())
     }
 
-    /// Who pays for the events of a stream. A caller with an invalid token gets no watcher.
+    /// Returns the payer for a watch stream's events. An invalid token is ignored here, since it
+    /// cannot create a watch.
     pub async fn payer(&self, who: &Who) -> Payer {
         self.throughput.payer(who, &self.credentials.caller(who).await.unwrap_or_default().user)
     }
 
-    /// Step 1 alone; no user while authentication is off.
+    /// Runs step 1 only. The caller is anonymous while auth is disabled.
     ///
     /// # Errors
-    /// The token is not valid.
+    /// Fails if the token is invalid.
     pub async fn authenticate(&self, who: &Who) -> Result<Caller, Error> {
         decided(self.credentials.caller(who).await)
     }
 
-    /// Steps 1 and 2. A permission may have been granted by an entry that this member has not
-    /// applied yet, so a denial is confirmed in a view with this freshness.
+    /// Runs steps 1 and 2. A denial is confirmed against a view with `freshness`, because an entry
+    /// that is not yet applied locally may grant the permission.
     async fn authorise(
         &self,
         who: &Who,
@@ -214,10 +218,10 @@ impl Admission {
         .await
     }
 
-    /// Steps 1 and 2 for a read, by the permissions in the view that answers it.
+    /// Runs steps 1 and 2 for a read, using the permissions in the view that serves it.
     ///
     /// # Errors
-    /// The caller is denied, or the store can't be read.
+    /// Fails if the caller is denied or the store cannot be read.
     pub async fn check(
         &self,
         who: &Who,
@@ -227,11 +231,11 @@ impl Admission {
         decided(self.credentials.check(who, view, may).await)
     }
 
-    /// The same for the renewal of a lease. As in etcd, a member whose applying stalls allows it by
-    /// the permissions that it has.
+    /// Runs steps 1 and 2 for a lease renewal. As in etcd, a member whose apply loop is stalled
+    /// allows the renewal based on its local permissions.
     ///
     /// # Errors
-    /// The caller is denied, or no leader answers.
+    /// Fails if the caller is denied or no leader responds.
     pub async fn check_renewal(&self, who: &Who, renewal: &impl Admissible) -> Result<(), Error> {
         if !self.credentials.is_enabled()? {
             return Ok(());
@@ -244,26 +248,26 @@ impl Admission {
         self.check(who, &view, |judge| renewal.authorise(judge)).await
     }
 
-    /// Steps 1 and 2 for a call that names no key.
+    /// Runs steps 1 and 2 for a request that involves no keys.
     ///
     /// # Errors
-    /// The caller lacks the standing.
+    /// Fails if the caller lacks `role`.
     pub async fn require(&self, who: &Who, standing: Standing) -> Result<(), Error> {
         decided(self.credentials.require(who, standing).await)
     }
 
-    /// The same for root, which may give its name and password instead of a token. Needs no leader.
+    /// Requires root, which may present a name and password instead of a token. Needs no leader.
     ///
     /// # Errors
-    /// The caller is not root.
+    /// Fails if the caller is not root.
     pub async fn require_root(&self, who: &Who, name: &str, password: &str) -> Result<(), Error> {
         decided(self.credentials.require_root(who, name, password).await)
     }
 
-    /// The same by a quorum's permissions, if there is a leader.
+    /// Like `require_root`, but uses quorum-confirmed permissions if there is a leader.
     ///
     /// # Errors
-    /// The caller is not root.
+    /// Fails if the caller is not root.
     pub async fn require_to_force(
         &self,
         who: &Who,
@@ -274,7 +278,7 @@ impl Admission {
     }
 }
 
-/// Every denial of a caller passes here.
+/// Updates the denial metric. Every auth decision passes through here.
 fn decided<T>(decision: Result<T, Error>) -> Result<T, Error> {
     if let Err(Error::InvalidToken | Error::Rejected(Rejection::Auth(_))) = &decision {
         METERS.throughput.denied.inc();

@@ -1,7 +1,7 @@
-//! Which user a caller is, and what it may do now: passwords, tokens and certificates.
+//! Authentication by password, token or certificate, and permission checks outside the apply loop.
 //!
-//! Everything that costs time or needs a clock or a secret happens here, before a command is
-//! proposed: hashing a password takes some fifty milliseconds, on a thread of its own.
+//! Anything that is slow or needs a clock or a secret happens here, before a command is proposed.
+//! Hashing a password takes about 50 ms and runs on a blocking thread.
 
 mod jwt;
 mod options;
@@ -39,34 +39,35 @@ use base::{
     types::{KeyRange, MemberId, Revision},
 };
 
-/// Time between checks whether this member has applied the entry that gave a token.
+/// Poll interval while waiting to apply the entry that issued a token.
 const TOKEN_POLL: Duration = Duration::from_millis(5);
 
-/// The credentials that a caller shows.
+/// The credentials presented with a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Who {
     pub token: Option<String>,
-    /// The name in a certificate that has been verified; empty if it has none.
+    /// Common name of the verified client certificate; empty if it has none.
     pub common_name: Option<Arc<str>>,
-    /// The same also where it authenticates nobody, as at the JSON gateway. It selects the tenant.
+    /// The common name, even where it does not authenticate, as on the JSON gateway. Selects the
+    /// tenant.
     pub certificate: Option<Arc<str>>,
-    /// The client's end of the connection, if the listener knows it.
+    /// The client's remote address, if the listener knows it.
     pub address: Option<SocketAddr>,
 }
 
-/// What a caller must be for a call to be allowed.
+/// The role required for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Any caller, but a token that it shows must be valid.
+    /// Any caller, but a token must be valid if present.
     Anybody,
     User,
-    /// By this member's rules.
+    /// Root according to the local auth state.
     Root,
-    /// By a quorum's rules: for what is not judged again when it is applied.
+    /// Root according to a linearizable read, for requests that are not rechecked on apply.
     CurrentRoot,
 }
 
-/// Knows callers by their credentials. Clones share everything.
+/// Authenticates callers. Cheap to clone.
 #[derive(Clone)]
 pub struct Credentials(Arc<Shared>);
 
@@ -75,7 +76,7 @@ struct Shared {
     passwords: Passwords,
 }
 
-/// What credentials are checked with.
+/// Dependencies of [`Authenticator`].
 pub(crate) struct Parts {
     pub(crate) options: Options,
     pub(crate) tokens: Tokens,
@@ -86,15 +87,14 @@ pub(crate) struct Parts {
     pub(crate) reader: Reader,
     pub(crate) timeout: Duration,
     pub(crate) members: watch::Receiver<Arc<Members>>,
-    /// The member itself, and its incarnation.
+    /// The local member's ID and incarnation.
     pub(crate) own: (MemberId, u64),
 }
 
 /// An authenticated user.
 struct Known {
     user: String,
-    /// When it authenticated, as its token says; `None` for a user that is checked afresh each
-    /// time.
+    /// The auth revision in the token; `None` if the current revision applies.
     auth_revision: Option<u64>,
 }
 
@@ -108,25 +108,25 @@ impl Credentials {
         &self.0.parts
     }
 
-    /// In whose name a command is proposed: no user's while authentication is off.
+    /// Returns the user on whose behalf a command is proposed; anonymous while auth is disabled.
     ///
     /// # Errors
-    /// The token is not valid, or the store can't be read.
+    /// Fails if the token is invalid or the store cannot be read.
     pub(super) async fn caller(&self, who: &Who) -> Result<Caller, Error> {
         let Parts { in_force, storage, .. } = self.parts();
         if !in_force.now(storage)?.state().enabled {
             return Ok(Caller::default());
         }
         let Some(known) = self.known(who).await? else { return Ok(Caller::default()) };
-        // Read only now: a token may have had to wait until this member had applied more.
+        // Read again, because token validation may have waited for more entries to be applied.
         let now = in_force.now(storage)?.state().revision;
         Ok(Caller { auth_revision: known.auth_revision.unwrap_or(now), user: known.user })
     }
 
-    /// Whether a caller may do what concerns no key, by the rules as this member has them now.
+    /// Checks that the caller has `role`, for requests that involve no keys.
     ///
     /// # Errors
-    /// It may not, the token is not valid, or the store can't be read.
+    /// Fails if the caller is denied, the token is invalid or the store cannot be read.
     pub(super) async fn require(&self, who: &Who, standing: Standing) -> Result<(), Error> {
         match standing {
             Standing::Anybody | Standing::User => {}
@@ -136,7 +136,7 @@ impl Credentials {
         self.judge(who, standing).await
     }
 
-    /// The same, without first waiting until this member has learned the rules.
+    /// Like `require`, without waiting for the local auth state to catch up.
     async fn judge(&self, who: &Who, standing: Standing) -> Result<(), Error> {
         let Parts { in_force, storage, .. } = self.parts();
         if !in_force.now(storage)?.state().enabled {
@@ -151,13 +151,13 @@ impl Credentials {
         }
     }
 
-    /// A member that has just joined knows no users, although there may be some. It knows them once
-    /// it has applied its own introduction, which stands in the log behind all that was there
-    /// before.
+    /// Waits until this member has applied its own published attributes. A new member has no users
+    /// at first, even if the cluster does, and that entry follows all earlier auth changes in the
+    /// log.
     async fn until_introduced(&self) -> Result<(), Error> {
         let Parts { members, own: (id, incarnation), .. } = self.parts();
         let mut members = members.clone();
-        // A member that is removed while it has to stay still knows them.
+        // A removed member that is still running has the auth state too.
         let knows = |members: &Members| {
             let removed = members.removed(*id).and_then(|row| row.incarnation);
             members.knows(*id, *incarnation) || removed == Some(*incarnation)
@@ -166,23 +166,23 @@ impl Credentials {
         introduced.await.map(drop).map_err(|_| Error::Stopped)
     }
 
-    /// The same within the time limit of a call.
+    /// Like `wait_published`, bounded by the request timeout.
     async fn introduced_in_time(&self) -> Result<(), Error> {
         let introduced = tokio::time::timeout(self.parts().timeout, self.until_introduced());
         introduced.await.map_err(|_| Error::Timeout)?
     }
 
-    /// A member that was away may not know yet of users, or of a user that is no longer root.
+    /// Catches up with the leader. A lagging member may miss new users or a revoked root role.
     async fn until_current(&self) -> Result<(), Error> {
         self.introduced_in_time().await?;
         self.parts().reader.reach(Freshness::Linearizable, None).await
     }
 
-    /// Whether a caller that forces a change is root: by a quorum's rules or, while there is no
-    /// leader, by this member's.
+    /// Requires root for a forced change, using a linearizable auth state or, without a leader, the
+    /// local one.
     ///
     /// # Errors
-    /// See [`Credentials::require_root`].
+    /// See [`Authenticator::require_root`].
     pub(super) async fn require_to_force(
         &self,
         who: &Who,
@@ -201,11 +201,11 @@ impl Credentials {
         self.require_root(who, name, password).await
     }
 
-    /// Whether a caller is root: as in [`Credentials::require`] or, if a name is given, by the name
-    /// and its password as this member has it. Without a leader no tokens are given.
+    /// Requires root, as in [`Authenticator::require`] or, if `name` is set, by checking its
+    /// password locally. The latter is needed because no tokens are issued without a leader.
     ///
     /// # Errors
-    /// It is not, the password is wrong, or the store can't be read.
+    /// Fails if the caller is not root, the password is wrong or the store cannot be read.
     pub(super) async fn require_root(
         &self,
         who: &Who,
@@ -214,7 +214,7 @@ impl Credentials {
     ) -> Result<(), Error> {
         let Parts { in_force, storage, reader, .. } = self.parts();
         if name.is_empty() || !in_force.now(storage)?.state().enabled {
-            // Where a majority is lost, no other member can tell this one more than it knows.
+            // Without a quorum, the local auth state is the best available.
             return self.judge(who, Standing::Root).await;
         }
         self.check_password(reader.view(Freshness::Any).await?, name, password).await?;
@@ -222,12 +222,12 @@ impl Credentials {
         Ok(rules.check_root(Asker { user: name, auth_revision: rules.state().revision })?)
     }
 
-    /// Whether a caller may watch a range from now on.
+    /// Checks that the caller may watch `range`.
     ///
     /// # Errors
-    /// It may not, the token is not valid, or the store can't be read.
+    /// Fails if the caller is denied, the token is invalid or the store cannot be read.
     pub(super) async fn may_watch(&self, who: &Who, range: &KeyRange) -> Result<(), Error> {
-        // The right is not checked again while the watch lasts.
+        // Wait for the auth state, since the permission is not rechecked during the watch.
         self.until_introduced().await?;
         let Parts { in_force, storage, .. } = self.parts();
         if !in_force.now(storage)?.state().enabled {
@@ -237,10 +237,10 @@ impl Credentials {
         Ok(in_force.now(storage)?.check(caller.asker(), Access::Read, range)?)
     }
 
-    /// Whether a caller may read something from a view, by the rules of that very view.
+    /// Authorizes a read from `view` against the auth state in that same view.
     ///
     /// # Errors
-    /// It may not, the token is not valid, or the store can't be read.
+    /// Fails if the caller is denied, the token is invalid or the store cannot be read.
     pub(super) async fn check(
         &self,
         who: &Who,
@@ -261,7 +261,7 @@ impl Credentials {
         Ok(may(view.judge(&rules, caller.asker()))?)
     }
 
-    /// Whether the permissions that this member has now allow something.
+    /// Returns whether `check` passes against the current local permissions.
     pub(super) fn allows_now(
         &self,
         caller: &Caller,
@@ -271,13 +271,14 @@ impl Credentials {
         Ok(may(Judge::new(&*in_force.now(storage)?, caller.asker(), &storage.snapshot())).is_ok())
     }
 
-    /// Whether no user or role has changed since the caller was authenticated.
+    /// Returns whether users and roles are unchanged since the caller was authenticated.
     pub(super) fn is_current(&self, caller: &Caller) -> Result<bool, Error> {
         let state = self.parts().in_force.now(&self.parts().storage)?.state();
         Ok(!state.enabled || state.revision == caller.auth_revision)
     }
 
-    /// Whether a caller may have a command carried out elsewhere, by the rules of a view.
+    /// Authorizes a command that will be executed on another cluster, against the auth state in
+    /// `view`.
     pub(crate) fn check_command(
         &self,
         caller: &Caller,
@@ -288,15 +289,15 @@ impl Credentials {
         Ok(rules.map_or(Ok(()), |rules| view.judge(&rules, caller.asker()).command(operation))?)
     }
 
-    /// Whether authentication is enabled, as this member has it.
+    /// Returns whether auth is enabled in the local state.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// Fails if the store cannot be read.
     pub fn is_enabled(&self) -> Result<bool, Error> {
         Ok(self.parts().in_force.now(&self.parts().storage)?.state().enabled)
     }
 
-    /// `None` without credentials. Called only while authentication is enabled.
+    /// Returns the caller's identity, or `None` without credentials. Auth must be enabled.
     async fn known(&self, who: &Who) -> Result<Option<Known>, Error> {
         if let Some(token) = &who.token {
             return self.by_token(token).await.map(Some);
@@ -325,11 +326,11 @@ impl Credentials {
         self.parts().raft.with_elections(self.parts().timeout)
     }
 
-    /// Returns when this member has applied the entry that gave a token, so that a token is good
-    /// at every member as soon as it is given.
+    /// Waits until the entry that issued a token is applied, so that a new token is immediately
+    /// valid on every member.
     async fn applied(&self, index: u64) -> Result<(), Error> {
         let deadline = Instant::now() + self.timeout();
-        // An invented token may name an index that never comes; nothing must be left behind then.
+        // Poll rather than register a waiter, which would leak for a forged index.
         while self.parts().raft.applied().index() < index {
             if Instant::now() >= deadline {
                 return Err(Error::InvalidToken);
@@ -339,10 +340,10 @@ impl Credentials {
         Ok(())
     }
 
-    /// A token for a user with this password, and the revision of the key space.
+    /// Verifies a password and returns a new token with the current store revision.
     ///
     /// # Errors
-    /// Authentication is off, there is no such user, or the password is wrong.
+    /// Fails if auth is disabled, the user does not exist or the password is wrong.
     pub async fn authenticate(
         &self,
         name: &str,
@@ -354,7 +355,7 @@ impl Credentials {
             let token = timeout_at(deadline, trying).await.map_err(|_| Error::Timeout)?;
             let stale = Error::Rejected(Rejection::OldRevision.into());
             match token {
-                // Something was changed while the password was checked: it is checked again.
+                // The auth state changed during the password check, so retry.
                 Err(error) if error == stale => (),
                 Ok(_) | Err(_) => return token,
             }
@@ -409,10 +410,10 @@ impl Credentials {
         }
     }
 
-    /// The request with the password's hash in place of the password.
+    /// Replaces the password in `request` with its hash.
     ///
     /// # Errors
-    /// The password is too long.
+    /// Fails if the password is too long.
     pub async fn hash_new(
         &self,
         mut request: AuthUserAddRequest,
@@ -424,10 +425,11 @@ impl Credentials {
         Ok(request)
     }
 
-    /// The same. As in etcd a request may bring a hash instead of a password.
+    /// Replaces the password in `request` with its hash. As in etcd, the request may carry a hash
+    /// instead.
     ///
     /// # Errors
-    /// The password is too long.
+    /// Fails if the password is too long.
     pub async fn hash_changed(
         &self,
         mut request: AuthUserChangePasswordRequest,

@@ -1,7 +1,7 @@
-//! The leader's backup: the work of one leadership, and how far it has come.
+//! Backup uploads, run by the leader for the duration of its leadership.
 //!
-//! Nothing here is waited for by a write. Entries are read from the log after they have been
-//! applied. If the target is gone for so long that the log can't be kept, a new line begins.
+//! Writes never wait for the backup: entries are read from the log after they are applied. If the
+//! backup store is unavailable for longer than the log can be retained, a new timeline starts.
 
 mod checkpoints;
 mod log_chunks;
@@ -25,55 +25,55 @@ use crate::{
 };
 use base::{panics::contain, proto::care::Mark, telemetry::METERS};
 
-/// Time between two pieces, while entries are applied.
+/// Interval between log chunks while entries are being applied.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Pause before work that has failed begins again.
+/// Delay before failed work is retried.
 const RETRY: Duration = Duration::from_millis(500);
 const RETRY_AFTER_PANIC: Duration = Duration::from_secs(10);
 
-/// How far this leader has come.
+/// Upload progress of the current leadership.
 #[derive(Clone, Default)]
 pub(crate) struct Progress {
-    /// `None` while this member does not lead.
+    /// `None` while this member is not the leader.
     led_since: Option<Instant>,
     line: Option<Line>,
-    /// Objects of that line are gone, so another must begin.
+    /// Set when objects of the timeline are lost, which forces a new timeline.
     loss: Option<backup::Error>,
-    /// Entries that are not shipped, with when each was first seen applied; the oldest first.
+    /// Indexes not yet uploaded, with the time each was first seen applied. Oldest first.
     pending: VecDeque<(u64, Instant)>,
-    /// The last entry that the line has, with the revision and time of its last mark.
+    /// The last entry in the timeline, with the revision and time of its last mark.
     shipped: Option<Mark>,
-    /// What the pieces that this leader has added cost a restore, in bytes.
+    /// Restore cost, in bytes, of the chunks that this leader has uploaded.
     cost: u64,
     checkpoint: Option<Name>,
-    /// The last one is of no use.
+    /// Set when the last checkpoint is unusable.
     wants_checkpoint: bool,
-    /// What is wrong with pieces, and with the rest.
+    /// Current error of each `UploadKind`; empty if none.
     troubles: [String; 2],
     trial: Option<Name>,
     trial_trouble: String,
     unfit: Vec<String>,
 }
 
-/// Which work a trouble is of.
+/// The upload task that an error belongs to.
 #[derive(Clone, Copy)]
 enum Of {
     Pieces,
     Checkpoints,
 }
 
-/// The work of one leader on one line.
+/// Uploads to one timeline during one leadership.
 struct Shipper<'a> {
     care: &'a Care,
     line: Line,
     term: u64,
-    /// When it began, and the [`backup::End::uptime_ms`] of the history then.
+    /// Start time, and the history's [`backup::TimelineEnd::uptime_ms`] at that time.
     begun: (Instant, u64),
 }
 
 impl Care {
-    /// Runs until Raft has ended.
+    /// Runs the backup tasks until Raft stops.
     pub(crate) async fn keep_backup(&self) {
         let parts = self.parts();
         let target = parts.options.backup.as_ref().filter(|_| parts.labels.role() != Role::Witness);
@@ -110,7 +110,7 @@ impl Care {
         let (line, backup::End { mark: end, uptime_ms, .. }) = self.open_line(target).await?;
         let (checkpoint, trial) = (line.checkpoints().await?.pop(), line.last_trial().await?);
         let (to, is_new) = (target.url(), checkpoint.is_none());
-        info!(to, line = line.name(), revision = end.revision, is_new, "shipping the backup");
+        info!(to, line = line.name(), revision = end.revision, is_new, "uploading backup");
         self.0.backup.send_modify(|it| {
             (it.shipped, it.checkpoint, it.trial) = (Some(end), checkpoint, trial);
             (it.line, it.loss) = (Some(line.clone()), None);
@@ -126,22 +126,22 @@ impl Care {
         }
     }
 
-    /// The current state, with the current time.
+    /// Returns a snapshot of the store and its mark, stamped with the current time.
     fn marked_snapshot(&self) -> Result<(Snapshot, Mark), backup::Error> {
         let snapshot = self.parts().storage.snapshot();
         let mark = backup::mark(&snapshot)?.expect("a leader has applied an entry");
         Ok((snapshot, mark.stamped(Some(&self.parts().raft.clock().now()))))
     }
 
-    /// Logs a trouble if it is new, and its end.
+    /// Records an upload result, and logs transitions between failing and healthy.
     fn note(&self, of: Of, outcome: Result<(), &backup::Error>) {
         let error = outcome.err().map(ToString::to_string).unwrap_or_default();
         METERS.care.failures.inc_by(outcome.is_err().into());
         self.0.backup.send_if_modified(|progress| {
             let was = std::mem::replace(&mut progress.troubles[of as usize], error.clone());
             match (was.is_empty(), error.is_empty()) {
-                (true, false) => warn!(error, "the backup falls behind"),
-                (false, true) => info!("the backup goes on"),
+                (true, false) => warn!(error, "backup is falling behind"),
+                (false, true) => info!("backup resumed"),
                 (true, true) | (false, false) => {}
             }
             false
@@ -150,13 +150,13 @@ impl Care {
 }
 
 impl Shipper<'_> {
-    /// See [`backup::End::uptime_ms`].
+    /// See [`backup::TimelineEnd::uptime_ms`].
     fn uptime_ms(&self) -> u64 {
         let (at, before) = self.begun;
         before.saturating_add(at.elapsed().as_millis().try_into().unwrap_or(u64::MAX))
     }
 
-    /// Repeats something until it has worked.
+    /// Retries `attempt` with exponential backoff until it succeeds.
     async fn until_done<T, F>(&self, of: Of, attempt: impl Fn() -> F) -> T
     where
         F: Future<Output = Result<T, backup::Error>>,
@@ -173,14 +173,14 @@ impl Shipper<'_> {
         }
     }
 
-    /// Waits until the progress has something.
+    /// Waits until `f` returns a value for the current progress.
     async fn until<T>(&self, found: impl Fn(&Progress) -> Option<T>) -> T {
         let mut progress = self.care.0.backup.subscribe();
         loop {
             if let Some(found) = found(&progress.borrow_and_update()) {
                 return found;
             }
-            // The sender is here.
+            // Cannot fail: the sender outlives `self`.
             let _ = progress.changed().await;
         }
     }

@@ -1,7 +1,7 @@
-//! The cluster's time: confirming this member's clock, and finding the state at a time.
+//! Cluster time: confirmation of the local clock, and resolution of a point in time to a state.
 //!
-//! Only the leader's stamps in the log say when something happened. Other members' clocks can
-//! withhold their confirmation, which makes a time unknown; they never move it.
+//! The leader's timestamps in the log are the only source of time. Other members can withhold
+//! confirmation of the leader's clock, which makes a time unknown, but they never adjust it.
 
 use std::time::Duration;
 
@@ -22,17 +22,17 @@ use base::{
     types::MemberId,
 };
 
-/// Clocks that differ by more milliseconds contradict each other; etcd warns from the same on.
+/// Maximum skew at which two clocks agree. etcd warns at the same threshold.
 const DRIFT_MAX_MS: i64 = 1000;
 
-/// Time between two checks for a step, and between comparisons while the clock is not confirmed.
+/// Interval between checks for a clock step, and between comparisons of an unconfirmed clock.
 const STEP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time between two comparisons of a confirmed clock.
+/// Interval between comparisons of a confirmed clock.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Care {
-    /// Compares this member's clock with the voters'. Runs until Raft has ended.
+    /// Periodically compares the local clock with the voters' clocks until Raft stops.
     pub(crate) async fn keep_confirming_clock(&self) {
         let (raft, mut confirmed) = (&self.parts().raft, None::<(Instant, u32)>);
         while !raft.is_stopped() {
@@ -51,9 +51,9 @@ impl Care {
                 let drifts = !is_confirmed && votes.contains(&Some(false));
                 match (*self.0.clock_drifts.send_replace(drifts), drifts) {
                     (false, true) => {
-                        warn!("the clock of this member differs from those of the others")
+                        warn!("local clock differs from other members' clocks")
                     }
-                    (true, false) if is_confirmed => info!("the clock of this member is confirmed"),
+                    (true, false) if is_confirmed => info!("local clock is confirmed"),
                     _ => {}
                 }
             }
@@ -61,7 +61,8 @@ impl Care {
         }
     }
 
-    /// `None` if the member does not answer. An earlier release, which can't, counts as agreeing.
+    /// Returns whether `member`'s clock agrees with the local one, or `None` without a response.
+    /// Earlier releases lack this RPC and count as agreeing.
     async fn agrees(&self, member: MemberId) -> Option<bool> {
         if !self.is_connected(member) {
             return None;
@@ -76,10 +77,10 @@ impl Care {
         }
     }
 
-    /// What the member with the longest memory knows of a time.
+    /// Resolves a point in time on all members and returns the most complete coverage.
     ///
     /// # Errors
-    /// The cluster has no leader that answers.
+    /// Fails if no leader responds.
     pub async fn resolve(&self, asked: ResolveRequest) -> Result<Coverage, Error> {
         let parts = self.parts();
         parts.reader.reach(Freshness::Linearizable, None).await?;
@@ -98,16 +99,16 @@ impl Care {
         let asked = CoverageAsked { unix_ms, now, index: parts.raft.applied().index() };
         let answers = self.ask_all(Question::Coverage(asked), ANSWER_TIMEOUT).await;
         let answers = answers.into_iter().filter_map(|(_, answer)| answer.ok()?.coverage);
-        // A member that was sent a snapshot knows less of some times, never something else.
+        // A member that installed a snapshot may cover fewer times, but never disagrees.
         let best = answers.max_by_key(|it| (it.states.len(), std::cmp::Reverse(it.first_index)));
         best.ok_or(Error::Timeout)
     }
 
-    /// This member's answer.
+    /// Returns the local coverage for `req`.
     pub(crate) async fn coverage(&self, asked: CoverageAsked) -> Result<Coverage, Error> {
         let applied = self.parts().raft.applied();
         if self.parts().labels.role() == Role::Witness {
-            return Err(Error::Refused("it holds no keys".to_owned()));
+            return Err(Error::Refused("a witness holds no keys".to_owned()));
         }
         let reached = tokio::time::timeout(ANSWER_TIMEOUT, applied.wait(asked.index)).await;
         reached.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;

@@ -1,4 +1,4 @@
-//! What the leader does by itself. Every member runs it; it acts in the one that leads.
+//! Background tasks of the leader. They run on every member but act only on the current leader.
 
 pub(crate) mod placement;
 pub(crate) mod timing;

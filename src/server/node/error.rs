@@ -1,4 +1,4 @@
-//! Why a member could not answer: local trouble, as opposed to a deterministic rejection.
+//! Errors of a member's request handling: local failures, as opposed to deterministic rejections.
 
 use std::time::Duration;
 
@@ -13,72 +13,71 @@ pub enum Error {
     Mvcc(#[from] mvcc::Error),
     #[error("no leader")]
     NoLeader,
-    /// The leader changed while the request was under way.
+    /// The leader changed while the request was in flight.
     #[error("leader changed")]
     LeaderChanged,
     #[error("the request timed out")]
     Timeout,
-    /// No leader took the command in time. It is in no log.
-    #[error("the request timed out, and no leader took it")]
+    /// No leader accepted the command in time, so it was not appended to any log.
+    #[error("the request timed out before a leader accepted it")]
     NotProposed,
-    /// The outcome is unknown: the leader failed while the request was under way.
+    /// The leader failed while the request was in flight. The outcome is unknown.
     #[error("the request timed out, possibly due to a failed leader")]
     TimeoutLeaderFail,
-    /// The outcome is unknown: the connection over which the request went is gone.
+    /// The connection that carried the request was lost. The outcome is unknown.
     #[error("the request timed out, possibly due to a lost connection")]
     TimeoutConnectionLost,
-    /// Not every member knows this kind of command yet.
-    #[error("not all members are of a release that knows this")]
+    /// Some members do not support this command yet.
+    #[error("not all members run a release that supports this")]
     UnknownToSome,
-    /// Committed is too far ahead of applied, or too many bytes are under way.
+    /// The applied index lags too far behind the commit index, or too many bytes are in flight.
     #[error("too many requests")]
     TooManyRequests,
     /// The command is larger than `max-request-bytes`.
     #[error("request is too large")]
     RequestTooLarge,
-    /// This member did not become fresh enough in time. How old its state may be, if it knows.
+    /// This member did not reach the required freshness in time. Holds its staleness, if known.
     #[error("the state may be too old: {0:?}")]
     TooStale(Option<Duration>),
     /// This member has not reached the revision that the caller has seen elsewhere.
-    #[error("revision {asked} was asked for, and {newest} is the newest here")]
+    #[error("requested revision {asked}, but this member is at {newest}")]
     SessionNotAvailable { asked: Revision, newest: Revision },
     #[error("the member is stopping")]
     Stopped,
-    /// Too few members are connected for a change of membership.
+    /// Too few members are connected for a membership change.
     #[error("unhealthy cluster")]
     Unhealthy,
     #[error("not the leader")]
     NotLeader,
-    #[error("not a voter that leadership can go to")]
+    #[error("transferee is not an eligible voter")]
     BadTransferee,
-    #[error("the leadership transfer took too long")]
+    #[error("leadership transfer timed out")]
     TransferTimeout,
     #[error("the learner is not in sync with the leader")]
     LearnerNotReady,
-    #[error("the disk has no room to defragment")]
+    #[error("not enough disk space to defragment")]
     NoRoomToDefragment,
     /// The token is unknown or has expired.
     #[error("invalid token")]
     InvalidToken,
-    /// bcrypt would ignore what is beyond its limit.
+    /// bcrypt would silently truncate the password.
     #[error("the password is too long")]
     PasswordTooLong,
-    /// Tokens are signed elsewhere: this member only has the public key.
-    #[error("there is no key to sign tokens with")]
+    /// This member has only the public key and cannot sign tokens.
+    #[error("no private key to sign tokens with")]
     VerifyOnly,
     #[error("{0}")]
     Storage(#[from] storage::Error),
-    /// The disk has no room for a copy of the state.
-    #[error("no room on the disk to save a snapshot")]
+    #[error("not enough disk space to save a snapshot")]
     NoRoomToSave,
     #[error("cannot save a snapshot: {0}")]
     Save(String),
     #[error("{0}")]
     NotRecovered(#[from] NotRecovered),
-    /// Of a request that a standby has passed on.
+    /// A request that a standby forwarded to the source failed.
     #[error("the source: {0}")]
     Source(#[from] source_client::Error),
-    /// An order about a connected cluster or about budgets, in one sentence.
+    /// An admin request, such as for migration or rate limits, was rejected for this reason.
     #[error("{0}")]
     Refused(String),
 }

@@ -1,4 +1,4 @@
-//! The leader's work besides requests: one loop for each kind, one turn at a time.
+//! Background loops of the leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,17 +15,16 @@ use crate::{
 };
 use base::{sync::watch, types::MemberId};
 
-/// How often the leader looks for leases when it knows of none that ends sooner. No lease is
-/// granted for so short a time.
+/// Maximum interval between checks for expired leases; below the minimum lease TTL.
 const LEASE_TURN: Duration = Duration::from_millis(100);
 
-/// Least time between two looks, so that leases that end together are revoked together.
+/// Minimum interval between checks, so that leases expiring together are revoked in one batch.
 const LEASE_TURN_MIN: Duration = Duration::from_millis(5);
 
-/// How often the leader checks whether Raft's membership differs from the list.
+/// Interval between comparisons of the Raft configuration with the membership list.
 const RECONCILE_TURN: Duration = Duration::from_millis(200);
 
-/// Revokes leases that have run out and checkpoints the others, while this member leads.
+/// Revokes expired leases and checkpoints the rest while this member is the leader.
 pub(crate) async fn keep_leases(keeper: LeaseKeeper, raft: Raft) {
     let revoking = async {
         while !raft.is_stopped() {
@@ -42,15 +41,15 @@ pub(crate) async fn keep_leases(keeper: LeaseKeeper, raft: Raft) {
             }
         }
     };
-    // Concurrently, because a proposal waits as long as there is no quorum.
+    // Run concurrently, because a proposal blocks for as long as there is no quorum.
     tokio::join!(revoking, telling, keeper.watch_interruptions());
 }
 
-/// Brings Raft's membership in line with the list, while this member leads.
+/// Reconciles the Raft configuration with the membership list while this member is the leader.
 pub(crate) async fn reconcile_members(raft: Raft, members: watch::Receiver<Arc<Members>>) {
     let mut turns = while_leading(&raft);
     while let Some(()) = turns.after(RECONCILE_TURN).await {
-        // A witness leads only until another member can, and that one does this.
+        // A witness leads only temporarily, and leaves this to its successor.
         if raft.is_witness(raft.id()) {
             continue;
         }
@@ -64,7 +63,7 @@ pub(crate) async fn reconcile_members(raft: Raft, members: watch::Receiver<Arc<M
             None => continue,
             Some(Step::AddLearner(id)) => raft.add_learner(id).await,
             Some(Step::Promote(id)) => raft.add_voter(id).await,
-            // The next leader removes this member, and nothing has to wait for an election.
+            // Transfer leadership first, so that the removal causes no election timeout.
             Some(Step::Remove(id)) if id == raft.id() && hand_over(&raft, None, election).await => {
                 continue;
             }
@@ -72,19 +71,19 @@ pub(crate) async fn reconcile_members(raft: Raft, members: watch::Receiver<Arc<M
             Some(Step::Finish) => raft.finish_change().await,
         };
         match done {
-            Ok(()) => info!(?step, "changed Raft's membership"),
-            Err(error) => warn!(?step, %error, "could not change Raft's membership; trying again"),
+            Ok(()) => info!(?step, "changed Raft membership"),
+            Err(error) => warn!(?step, %error, "failed to change Raft membership; retrying"),
         }
     }
 }
 
-/// Hands leadership over, to `to` if that is given. Whether another member leads now.
+/// Transfers leadership to `to`, or else to the best successor. Returns whether it succeeded.
 pub(crate) async fn hand_over(raft: &Raft, to: Option<MemberId>, election: Duration) -> bool {
     let Some(successor) = to.or_else(|| raft.successor()) else { return false };
     match raft.transfer_leader(successor, election).await {
-        Ok(()) => info!(to = %successor, "handed leadership over"),
+        Ok(()) => info!(to = %successor, "transferred leadership"),
         Err(error) => {
-            warn!(%error, "could not hand leadership over");
+            warn!(%error, "failed to transfer leadership");
             return false;
         }
     }

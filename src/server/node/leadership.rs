@@ -1,4 +1,4 @@
-//! When a job of the leader has its turn: the one place that waits for leadership.
+//! Ticker for leader-only background jobs. All such jobs wait for leadership here.
 
 use std::time::Duration;
 
@@ -7,28 +7,28 @@ use tokio::time::sleep;
 use crate::raft::{Leadership, Raft};
 use base::{sync::watch, types::MemberId};
 
-/// The turns of one job, and what it remembers between them. It forgets that when another member is
-/// found to lead, or none.
+/// Ticks a job while this member is the leader, and holds its state. The state is reset whenever
+/// the member is found not to be the leader.
 pub(crate) struct Turns<Memory> {
     id: MemberId,
     leadership: watch::Receiver<Leadership>,
     memory: Memory,
 }
 
-/// For a loop `while let Some(memory) = turns.after(PAUSE).await`, which ends with Raft. A turn
-/// that has begun is not interrupted by the loss of leadership.
+/// Returns a ticker for `while let Some(state) = ticker.after(INTERVAL).await`, which exits when
+/// Raft stops. Losing leadership does not interrupt a tick in progress.
 pub(crate) fn while_leading<Memory: Default>(raft: &Raft) -> Turns<Memory> {
     Turns::new(raft.id(), raft.leadership())
 }
 
 impl<Memory: Default> Turns<Memory> {
     fn new(id: MemberId, mut leadership: watch::Receiver<Leadership>) -> Turns<Memory> {
-        // This member may lead already.
+        // This member may already be the leader.
         leadership.mark_changed();
         Turns { id, leadership, memory: Memory::default() }
     }
 
-    /// The next turn, after a pause at whose end this member leads.
+    /// Waits for the next tick: the end of an `interval` at which this member is the leader.
     pub(crate) async fn after(&mut self, pause: Duration) -> Option<&mut Memory> {
         loop {
             sleep(pause).await;
@@ -38,7 +38,7 @@ impl<Memory: Default> Turns<Memory> {
         }
     }
 
-    /// The next turn: when it is due, or at once when this member begins to lead.
+    /// Waits for the next tick: when `due` completes, or as soon as this member becomes the leader.
     pub(crate) async fn when(&mut self, due: impl Future<Output = ()>) -> Option<&mut Memory> {
         tokio::select! {
             () = due => (),
@@ -50,7 +50,7 @@ impl<Memory: Default> Turns<Memory> {
         Some(&mut self.memory)
     }
 
-    /// `None` once Raft has ended.
+    /// Returns `None` once Raft has stopped.
     fn leads(&mut self) -> Option<bool> {
         self.leadership.has_changed().ok()?;
         let leads = self.leadership.borrow_and_update().leader == Some(self.id);
@@ -69,7 +69,7 @@ mod tests {
 
     const PAUSE: Duration = Duration::from_secs(10);
 
-    /// Member 1 leads from second 0 to 25, and from 42 until Raft ends at 65.
+    /// Member 1 leads from second 0 to 25, and from 42 until Raft stops at 65.
     fn turns() -> Turns<u32> {
         let led_by = |id| Leadership { leader: Some(MemberId(id)), term: 1 };
         let (leadership, seen) = watch::channel(led_by(1));

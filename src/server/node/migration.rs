@@ -1,17 +1,18 @@
-//! Other clusters that this one watches over, and the one whose place it takes.
+//! Monitoring of source clusters, and live migration from one of them.
 //!
 //! ```text
 //! Copying ─▶ Following ─▶ Fenced ─▶ Moved ─▶ FencedBack ─▶ Following …
 //! ```
 //!
-//! The stage is replicated, and the leader does the work. While the source takes the writes, the
-//! leader copies its revisions (`follow.rs`); afterwards it repeats ours there (`replay.rs`). Both
-//! sides have the same revisions all the time, so watches and reads are always served from here,
-//! and only writes change their way (`passage.rs`).
+//! The stage is replicated, and the leader does the work. While the source accepts the writes, the
+//! leader mirrors its revisions (`follow.rs`); after cutover it syncs local revisions back
+//! (`replay.rs`). Revision numbers always match on both sides, so reads and watches are always
+//! served locally and only writes are rerouted (`passage.rs`).
 //!
-//! **No acknowledged write is lost in a switch**, whoever dies: a write that the source has taken
-//! is acknowledged only once it is in this cluster's log too, in the epoch in which it was passed
-//! on. The fence (`switch.rs`) is there so that none has to fail, and the source stays in step.
+//! **A cutover loses no acknowledged write**, whichever process crashes: a write accepted by the
+//! source is acknowledged only once it is also in the local log, in the migration epoch in which it
+//! was forwarded. The write fence (`switch.rs`) exists so that no write has to fail and the source
+//! stays in sync.
 
 mod admin;
 mod cutover;
@@ -62,25 +63,25 @@ use base::{
     types::Identity,
 };
 
-/// Longer than a switch takes with its comparisons of a large store.
+/// Long enough for a cutover of a large store, including its comparisons.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long an order waits for a leader.
+/// Time that an admin request waits for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Questions that wait, and that are answered at once.
+/// Maximum number of queued requests, and of requests handled concurrently.
 const QUESTIONS_MAX: usize = 64;
 
-/// What all of this works with.
+/// Dependencies of the migration tasks.
 pub(crate) struct Parts {
     pub(crate) identity: Identity,
-    /// Tells this process from all others.
+    /// Uniquely identifies this process.
     pub(crate) run: u64,
     pub(crate) settings: Settings,
-    /// Where snapshots are received; `None` when the state is in memory.
+    /// Directory for downloaded snapshots; `None` if the state is in memory.
     pub(crate) dir: Option<PathBuf>,
     pub(crate) rebuild: Option<Rebuild>,
-    /// Whether this member has `--auto-compaction-retention`.
+    /// Whether `--auto-compaction-retention` is set on this member.
     pub(crate) compacts: bool,
     pub(crate) saver: Saver,
     pub(crate) raft: Raft,
@@ -94,27 +95,29 @@ pub(crate) struct Parts {
     pub(crate) connections: watch::Receiver<Arc<Connections>>,
 }
 
-/// Takes orders about connected clusters to the leader. Clones share the way.
+/// Forwards migration admin requests to the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Clusters {
     pub(crate) raft: Raft,
     pub(crate) leader: Leader,
 }
 
-/// Where members' questions about connected clusters are handed in. It holds nothing else, since
-/// the parts that answer them hold the way to it.
+/// Queues migration requests from peers. Holds only a channel, because the components that handle
+/// the requests own this sender and would otherwise form a cycle.
 #[derive(Clone)]
 pub(crate) struct Desk(mpsc::Sender<Question>);
 
-/// What is handed in at a [`Desk`].
+/// Receiving end of a [`MigrationSender`].
 pub(crate) struct Inbox(mpsc::Receiver<Question>);
 
 type Question = (Request, oneshot::Sender<Reply>);
 
 impl Clusters {
+    /// Executes an admin request on the leader.
+    ///
     /// # Errors
-    /// [`Error::Refused`] says why not; after any other error the outcome is unknown, and the order
-    /// may be given again.
+    /// Fails with [`Error::Refused`] if the request was rejected. After any other error the outcome
+    /// is unknown, and the request may be retried.
     pub async fn order(&self, order: Order) -> Result<ClustersResponse, Error> {
         let asked = Box::new(ClustersAsked { order: Some(order) });
         let mut again = Again::until(Instant::now() + LEADER_TIMEOUT, &self.raft);
@@ -136,14 +139,14 @@ impl Desk {
 
     pub(crate) async fn answer(&self, request: Request) -> Reply {
         let (sender, answer) = oneshot::channel();
-        // If nobody takes it, the sender is dropped with it.
+        // On failure the reply sender is dropped, which is handled below.
         let _ = self.0.send((request, sender)).await;
         answer.await.unwrap_or(Reply::NotLeader(NotLeader {}))
     }
 }
 
-/// Does the work of the connections while this member leads, and answers what is handed in. An
-/// order goes on when whoever gave it has gone.
+/// Runs the migration tasks while this member is the leader, and handles queued requests. An admin
+/// request runs to completion even if its caller disconnects.
 pub(crate) async fn run(parts: Parts, Inbox(mut inbox): Inbox) {
     let posts = Posts::new(parts);
     let answering = async {
@@ -168,6 +171,6 @@ async fn answer(posts: &Posts, (request, sender): Question) {
         Request::Passed(asked) => posts.parts.passage.passed(asked).await.map(Reply::Passed),
         _ => None,
     };
-    // Whoever has given up needs no answer.
+    // The caller may be gone.
     let _ = sender.send(reply.unwrap_or(Reply::NotLeader(NotLeader {})));
 }

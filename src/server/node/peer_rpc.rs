@@ -1,4 +1,4 @@
-//! Asking other members, the leader above all.
+//! RPCs to other members, in particular the leader.
 
 pub(crate) mod leader_client;
 pub(crate) mod request;

@@ -1,10 +1,9 @@
-//! Which version the cluster speaks: decided by the leader from the versions of the members, and
-//! logged by every member; and going back to an earlier one.
+//! Cluster version monitoring and downgrades. The leader derives the cluster version from the
+//! members' versions, and every member logs changes.
 //!
-//! One program has one version of its own, so a downgrade changes what the cluster promises, not
-//! what runs: the cluster's version and that of what is stored go down by one, so that an older
-//! program finds nothing that it does not know. It is complete when every member runs a program of
-//! that version.
+//! A binary has a single version, so a downgrade changes what the cluster guarantees, not the code
+//! that runs. The cluster and storage versions drop by one minor version, so that an older binary
+//! finds nothing unknown. The downgrade is complete once every member runs the target version.
 
 pub(crate) mod downgrade;
 pub(crate) mod format_upgrade;
@@ -28,17 +27,17 @@ use base::{
     types::{Identity, Version},
 };
 
-/// How often the leader looks at the members' versions when nothing tells it to, as in etcd.
+/// Interval between checks of the members' versions, as in etcd.
 const TURN: Duration = Duration::from_secs(4);
 
-/// The same while there is no version, or only the one that a cluster begins with before all its
-/// members have answered: they are about to start.
+/// Shorter interval while the cluster version is unset or provisional, since the remaining members
+/// are about to start.
 const FIRST_TURN: Duration = Duration::from_millis(200);
 
-/// Turns to wait for the members of a new cluster before its version is set without them.
+/// Ticks to wait for all members of a new cluster before setting its version without them.
 const FIRST_TURNS: u32 = 5;
 
-/// `/version`: what this member knows, with etcd's words for what it does not know.
+/// Body of `/version`, with etcd's placeholders for unknown values.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct VersionPage {
     etcdserver: String,
@@ -59,23 +58,23 @@ impl VersionPage {
     }
 
     pub fn json(&self) -> String {
-        serde_json::to_string(self).expect("three strings become JSON")
+        serde_json::to_string(self).expect("strings always serialize")
     }
 }
 
-/// The command that calls a downgrade off, or ends it.
+/// Returns the command that cancels or completes a downgrade.
 pub(crate) fn cancel() -> Operation {
     Operation::DowngradeSet(DowngradeSet { target: String::new() })
 }
 
-/// The work on versions that goes on besides requests.
+/// Maintains the cluster version in the background.
 pub(crate) struct VersionKeeper {
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
     pub(crate) members: watch::Receiver<Arc<Members>>,
     pub(crate) identity: Identity,
     pub(crate) programs: Programs,
-    /// The version of etcd that this program stands in for, with its patch number.
+    /// The etcd version that this binary is compatible with, including the patch number.
     pub(crate) server: String,
     pub(crate) settings: Settings,
 }
@@ -85,7 +84,7 @@ impl VersionKeeper {
         tokio::join!(self.keep_decided(), self.end_downgrades(), self.tell());
     }
 
-    /// While this member leads: sets the cluster's version whenever another one is due.
+    /// Updates the cluster version as needed while this member is the leader.
     async fn keep_decided(&self) {
         let (mut members, mut turns) = (self.members.clone(), while_leading::<u32>(&self.raft));
         while let Some(tries) = turns.when(decision_due(&mut members)).await {
@@ -120,7 +119,7 @@ impl VersionKeeper {
         }
     }
 
-    /// While this member leads: ends a downgrade once every member has come down.
+    /// Completes a downgrade once every member runs the target version. Acts only on the leader.
     async fn end_downgrades(&self) {
         let period = self.settings.downgrade_check_time;
         if period.is_zero() {
@@ -131,7 +130,7 @@ impl VersionKeeper {
             let versions = self.members.borrow().versions;
             let Some(target) = versions.downgrade else { continue };
             if !versions.is_downgraded(self.servers().await.into_iter()) {
-                debug!(target_version = %target, "not all members run the target of the downgrade");
+                debug!(target_version = %target, "not all members run the downgrade target");
                 continue;
             }
             info!(cluster_version = %target, "the cluster has been downgraded");
@@ -141,7 +140,7 @@ impl VersionKeeper {
         }
     }
 
-    /// Logs what has become of it on this member.
+    /// Logs version changes as they are applied locally.
     async fn tell(&self) {
         let mut members = self.members.clone();
         let mut told = members.borrow_and_update().versions;
@@ -174,12 +173,12 @@ impl VersionKeeper {
         }
     }
 
-    /// The lowest version of all members; `None` if one does not answer.
+    /// Returns the lowest member version, or `None` if any member does not respond.
     async fn oldest_server(&self) -> Option<Version> {
         self.servers().await.into_iter().collect::<Option<Vec<Version>>>()?.into_iter().min()
     }
 
-    /// The version of each member, `None` for one that does not answer.
+    /// Returns each member's version; `None` if it does not respond.
     async fn servers(&self) -> Vec<Option<Version>> {
         let members = self.members.borrow().clone();
         let answers = self.programs.ask_all(&members, VersionsAsked::default()).await;
@@ -187,10 +186,10 @@ impl VersionKeeper {
     }
 }
 
-/// Returns when the cluster's version should be looked at again.
+/// Waits until the next cluster version check is due.
 async fn decision_due(members: &mut watch::Receiver<Arc<Members>>) {
     let is_first = members.borrow().versions.storage().is_none();
-    // A downgrade waits for its turn, as in etcd: so it can be called off.
+    // As in etcd, a downgrade takes effect only on the next tick, so that it can be cancelled.
     tokio::select! {
         () = tokio::time::sleep(if is_first { FIRST_TURN } else { TURN }) => (),
         Ok(()) = members.changed(), if is_first => (),

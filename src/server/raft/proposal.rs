@@ -1,4 +1,4 @@
-//! Proposing commands: into the log of this member, if it leads.
+//! Proposing commands to the local log on the leader.
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -16,23 +16,22 @@ use super::{
 };
 use base::{proto::care::CommandOutline, types::TraceContext};
 
-/// Why a command was not committed.
+/// The reason a command was not reported as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// This member does not lead, or has lost its quorum: the command entered no log.
+    /// This member is not the leader or has lost quorum. The command was not appended to any log.
     NotLeader,
-    /// The command entered the log, and leadership was lost before it was committed: the outcome is
+    /// The command was appended, but leadership was lost before it committed. The outcome is
     /// unknown.
     Unknown,
-    /// The command entered the log, and Raft was restarted: the outcome shows when the entry is
-    /// applied.
+    /// The command was appended, then Raft was restarted. The outcome becomes known when the entry
+    /// is applied.
     Untold,
 }
 
 impl Raft {
-    /// Proposes encoded commands; returns the fate of each, in order. A committed command has been
-    /// applied here when this returns. `traces` has the position of each command whose trace is
-    /// recorded, in order.
+    /// Proposes encoded commands and returns their outcomes in order. On return, committed commands
+    /// have been applied locally. `traces` lists the traced commands by ascending position.
     pub async fn propose(
         &self,
         commands: Vec<Bytes>,
@@ -41,19 +40,19 @@ impl Raft {
         let count = commands.len();
         let open = self.open().await;
         let proposed = open.client_write_many(self.batch(commands, traces)).await;
-        // The commands are in the log or refused before openraft is replaced.
+        // The commands are appended or rejected before the instance can be replaced.
         let run = open.leave();
         let Ok(results) = proposed else {
             return vec![Err(ProposeError::NotLeader); count];
         };
         let mut fates: Vec<_> = results.map(|result| fate(result.ok(), &run)).collect().await;
-        // The results end early if openraft does.
+        // The result stream is cut short if openraft shuts down.
         fates.resize_with(count, || fate::<()>(None, &run));
         fates
     }
 
-    /// Proposes one command if this member leads in `term`. Returns its index as soon as it is
-    /// committed, which may be long before it is applied.
+    /// Proposes a command if this member is the leader in `term`. Returns the log index as soon as
+    /// the entry is committed, which may be long before it is applied.
     pub(crate) async fn commit(&self, term: u64, command: Bytes) -> Result<u64, ProposeError> {
         let (responder, committed, result) = ProgressResponder::new();
         let open = self.open().await;
@@ -67,9 +66,9 @@ impl Raft {
         }
     }
 
-    /// As [`Raft::propose`] if this member leads in `term`; in any other term the commands enter
-    /// no log. They are in openraft's hands when this returns, so whatever is submitted afterwards
-    /// comes later in the log. The returned future has their fates.
+    /// Like [`Raft::propose`], but appends nothing unless this member is the leader in `term`.
+    /// Returns once openraft has queued the commands, so later submissions follow them in the log.
+    /// The returned future resolves to their outcomes.
     pub(crate) async fn submit(
         &self,
         term: u64,
@@ -97,7 +96,7 @@ impl Raft {
         }
     }
 
-    /// The clock that this member's commands are stamped with while it leads.
+    /// Returns the clock with which this member timestamps commands as leader.
     pub fn clock(&self) -> &WallClock {
         &self.0.clock
     }
@@ -113,7 +112,7 @@ impl Raft {
         traced(commands, traces)
     }
 
-    /// Encoded messages merge when they are concatenated.
+    /// Appends the leader's timestamp. Concatenated protobuf messages merge when decoded.
     fn stamped(&self, command: &[u8]) -> Bytes {
         let stamp = CommandOutline { stamp: Some(self.0.clock.now()), connection_set: None };
         let mut stamped = Vec::with_capacity(command.len() + stamp.encoded_len());
@@ -123,7 +122,7 @@ impl Raft {
     }
 }
 
-/// What became of a command by openraft's result, which is `None` if openraft ended before it.
+/// Maps openraft's result to an outcome. `result` is `None` if openraft shut down first.
 fn fate<T>(
     result: Option<Result<T, ClientWriteError<TypeConfig>>>,
     run: &Run,

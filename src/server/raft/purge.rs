@@ -1,4 +1,4 @@
-//! Which entries of the log may go, and which members still need them.
+//! Log purging, and retention of entries that followers still need.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,20 +10,20 @@ use base::{
     types::{LogId, MemberId},
 };
 
-/// Followers that lack much of the log, as they were when they were last looked at.
+/// State of the lagging followers as of the last poll.
 #[derive(Default)]
 pub(crate) struct Lagging(BTreeMap<MemberId, Lag>);
 
 struct Lag {
     entries: u64,
-    /// When it was last found to have become less: the follower was catching up.
+    /// The last time the lag was seen to decrease, meaning that the follower was catching up.
     shrank: Option<Instant>,
 }
 
 impl Lagging {
-    /// Looks at them again. Whether one of them needs the log: one that is connected, or one that
-    /// was catching up until its link failed a moment ago. One that fell behind while it was away
-    /// gets a snapshot.
+    /// Updates the lags and returns whether any follower needs the log: it is connected, or was
+    /// catching up when its link recently failed. A follower that fell behind while disconnected
+    /// gets a snapshot instead.
     fn need_log(&mut self, followers: &BTreeMap<MemberId, Follower>) -> bool {
         let look = |(id, follower): (&MemberId, &Follower)| {
             let before = self.0.get(id);
@@ -43,27 +43,27 @@ impl Lagging {
 }
 
 impl Raft {
-    /// For reading the log.
+    /// Returns a read handle to the log.
     pub(crate) fn log(&self) -> Meter {
         self.0.log.clone()
     }
 
-    /// No entry after this one is purged from now on, unless a snapshot replaces the log.
+    /// Prevents entries after `entry` from being purged, unless a snapshot replaces the log.
     pub(crate) fn keep_log_after(&self, entry: Option<LogId>) {
         self.0.kept.store(entry.map(Arc::new));
     }
 
-    /// Whether a member is being sent a snapshot. It will need the log that follows.
+    /// Returns whether a snapshot is being sent. Its receiver will need the entries that follow.
     pub(crate) fn is_sending_snapshot(&self) -> bool {
         self.0.pictures.are_being_sent()
     }
 
-    /// Whether a follower is catching up, and needs more of the log than the newest `entries`: one
-    /// that is connected, one whose link or snapshot was interrupted a moment ago, or a witness in
-    /// any case, which can't send on what it is not sent entry by entry. `lagging` is kept from one
-    /// call to the next.
+    /// Returns whether a follower that lags by more than `entries` still needs the log. This covers
+    /// connected followers, followers whose link or snapshot was recently interrupted, and every
+    /// witness, since a witness can only relay entries that it received through the log. `lagging`
+    /// carries state between calls.
     ///
-    /// A follower that is away gets a snapshot when it comes back.
+    /// Other disconnected followers get a snapshot when they return.
     pub(crate) fn is_log_awaited(&self, entries: u64, lagging: &mut Lagging) -> bool {
         let mut behind = self.followers().unwrap_or_default();
         behind.retain(|_, follower| follower.lag > entries);
@@ -73,16 +73,15 @@ impl Raft {
             || self.0.pictures.are_waited_for()
     }
 
-    /// Lets the log be purged up to this entry, as far as the last flush has come, whether or not
-    /// members that lag need it.
+    /// Purges the log up to `upto`, but not beyond the last flush, regardless of lagging followers.
     pub(crate) async fn purge(&self, upto: u64) {
-        // A failure is Raft's end, which is announced elsewhere.
+        // Fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.open().await.trigger().purge_log(upto).await;
     }
 
-    /// Lets the log be purged up to what is applied now, less what stays for members that lag.
+    /// Flushes the state and purges the log up to the applied index, minus the catch-up entries.
     pub(crate) async fn flush_and_purge(&self) {
-        // A failure is Raft's end, which is announced elsewhere.
+        // Fails only if Raft has stopped, which is reported elsewhere.
         let _ = self.open().await.trigger().snapshot().await;
     }
 }
@@ -93,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether a follower that lacks so many entries needs the log.
+    /// Returns whether a single follower with this lag needs the log.
     fn look(lagging: &mut Lagging, connected: bool, lag: u64) -> bool {
         lagging.need_log(&BTreeMap::from([(MemberId(2), Follower { connected, lag })]))
     }
@@ -107,17 +106,17 @@ mod tests {
         sleep(KEPT_FOR / 2).await;
         assert!(look(&mut lagging, false, 20_000));
         sleep(KEPT_FOR).await;
-        assert!(!look(&mut lagging, false, 40_000), "it is gone");
+        assert!(!look(&mut lagging, false, 40_000), "resume window expired");
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_log_does_not_wait_for_a_follower_that_fell_behind_while_it_was_away() {
         let mut lagging = Lagging::default();
-        // The connection to a host that died is closed only after a while.
+        // The connection to a dead host takes a while to time out.
         assert!(look(&mut lagging, true, 6000));
         assert!(look(&mut lagging, true, 7000));
         assert!(!look(&mut lagging, false, 8000));
-        // Once it has caught up, it is a follower like any other.
+        // Catching up fully clears the follower's state.
         assert!(look(&mut lagging, true, 7000));
         assert!(!lagging.need_log(&BTreeMap::new()));
         assert!(!look(&mut lagging, false, 6000));

@@ -1,17 +1,42 @@
-//! The read index: how far a member must have applied the log before it may answer a linearizable
-//! read (section 6.4 of Ongaro's dissertation, "Consensus: bridging theory and practice").
+//! Read index: the log index that a member must apply before it serves a linearizable read (section
+//! 6.4 of Ongaro's dissertation, "Consensus: bridging theory and practice").
 //!
-//! The leader takes its commit index and then asks the other voters whether they still hold the
-//! vote that made it the leader. When a quorum does, no later leader can have acknowledged
-//! anything before the round began: it would need the votes of a quorum, and a voter of both
-//! quorums would hold the later vote.
+//! The leader records its commit index, then confirms that a quorum of voters still holds the vote
+//! that elected it. A follower attaches its own vote to its read index request, so with 3 voters
+//! the leader has a quorum without contacting anyone else, and the read takes one round trip.
+//! openraft's own confirmation round is not used because its replies wait for the followers' disks;
+//! this one involves no disk I/O.
 //!
-//! What counts is that a voter held the vote at some time after the reads had come in. So a
-//! follower that asks for the read index says at once which vote it holds, and the leader of three
-//! voters has its quorum without asking any other: the read takes a single round trip.
+//! For example, with voters A, B and C, and votes written as (term, leader):
 //!
-//! openraft has a round of its own, whose replies wait for the followers' disks; here nothing waits
-//! for a disk.
+//! ```text
+//! A is leader with (7, A) and has committed index 42. B has applied 40.
+//!
+//! read on B    B -> A   read index request; B holds (7, A)
+//!              A        records 42; {A, B} is a quorum
+//!              A -> B   42
+//!              B        applies 41 and 42, then serves the read
+//!
+//! B and C elect C with (8, C) and commit 43. A has not noticed.
+//!
+//! read on A    A        records 42; {A} is not a quorum
+//!              A -> B   confirm (7, A)?   no, B holds (8, C)
+//!              A -> C   confirm (7, A)?   no, C holds (8, C)
+//!              A        fails with NoQuorum instead of missing 43
+//! ```
+//!
+//! # Invariants
+//!
+//! 1. A confirmation counts only if the voter held the vote at some time after the read arrived. A
+//!    follower therefore samples its vote after the reads that its request covers.
+//! 2. The index is returned only once a majority of every voter set (two during joint consensus)
+//!    has confirmed. No later leader can then have acknowledged a write before the read arrived:
+//!    its election quorum would overlap this one, and the common voter would hold the later vote.
+//! 3. Votes match only if both term and leader are equal, because openraft allows successive
+//!    leaders within one term.
+//! 4. Votes are read from the Raft state, never from openraft's metrics, which can lag.
+//! 5. The index covers every write that earlier leaders acknowledged. Until a new leader has
+//!    committed an entry of its own, it uses its last log index instead of its commit index.
 
 use std::collections::BTreeSet;
 
@@ -25,39 +50,39 @@ use super::{
 };
 use base::types::{MemberId, Vote};
 
-/// Why there is no read index.
+/// The reason a read index request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError {
     NotLeader,
-    /// A quorum did not confirm that this member still leads.
+    /// Leadership was not confirmed by a quorum.
     NoQuorum,
     Stopped,
 }
 
-/// What a member says of its own vote.
+/// The vote that a member reports holding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
     pub by: MemberId,
     pub term: u64,
-    /// The member that it is for.
+    /// The member voted for.
     pub node: u64,
 }
 
-/// What a leader believes at the beginning of a round.
+/// The leader's state at the start of a confirmation round.
 struct Claim {
     vote: Vote,
     index: u64,
-    /// Each set of voters that must agree: two while one replaces the other.
+    /// The voter sets that each need a majority: two during joint consensus.
     voters: Vec<BTreeSet<u64>>,
 }
 
 impl Raft {
-    /// An index such that a member that has applied it sees every write acknowledged before the
-    /// call, and before `asker` said which vote it holds. Only the leader can tell, after a quorum
-    /// confirmed that it leads.
+    /// Returns an index that covers every write acknowledged before this call and before
+    /// `requester` sampled its vote.
     ///
     /// # Errors
-    /// Nothing was confirmed.
+    /// Fails if this member is not the leader, a quorum does not confirm its leadership, or Raft
+    /// has stopped.
     pub async fn read_index(&self, asker: Option<Held>) -> Result<u64, ReadError> {
         let id = self.id();
         let claim = self.open().await.with_raft_state(move |state| claim(id, state)).await;
@@ -66,7 +91,7 @@ impl Raft {
         let mut confirmed = BTreeSet::from([id.0]);
         confirmed.extend(asker.filter(|held| held.confirms(claim.vote)).map(|held| held.by.0));
         let others = claim.voters.iter().flatten().copied().collect::<BTreeSet<_>>();
-        // No member is asked before the first of these is waited for.
+        // The futures are lazy, so no request is sent if there is already a quorum.
         let mut asked: FuturesUnordered<_> = others
             .difference(&confirmed)
             .map(|voter| self.is_confirmed_by(MemberId(*voter), claim.vote))
@@ -84,15 +109,15 @@ impl Raft {
         matches!(answered, Ok(Reply::Confirm(ConfirmReply { held: true }))).then_some(voter)
     }
 
-    /// Answers a leader that asks whether this member still holds the vote for it.
+    /// Handles a leader's request to confirm that this member still holds its vote.
     pub(crate) async fn confirm(&self, request: ConfirmRequest) -> ConfirmReply {
         let held = self.held().await;
         ConfirmReply { held: held.is_some_and(|held| held.confirms(request.vote)) }
     }
 
-    /// The vote that this member holds; `None` when Raft has stopped.
+    /// Returns this member's current vote, or `None` if Raft has stopped.
     pub(crate) async fn held(&self) -> Option<Held> {
-        // Not from the metrics: those may be older than a vote that was given to another member.
+        // The metrics could predate a vote granted to another member (invariant 4).
         let held =
             self.open().await.with_raft_state(|state| vote_from_open(state.vote_ref())).await;
         held.ok().map(|Vote { term, node, .. }| Held { by: self.id(), term, node })
@@ -105,14 +130,14 @@ impl Held {
     }
 }
 
-/// `None` when this member does not lead.
+/// Captures the leader's state, or returns `None` if this member is not the leader.
 fn claim(id: MemberId, state: &RaftState<TypeConfig>) -> Option<Claim> {
     let vote = vote_from_open(state.vote_ref());
     if state.server_state != ServerState::Leader || !vote.committed || vote.node != id.0 {
         return None;
     }
-    // What earlier leaders acknowledged lies below this leader's own first entry; until one of its
-    // own is committed, it does not know how much of the rest they had committed.
+    // Writes acknowledged by earlier leaders precede this leader's first entry. Until it commits an
+    // entry of its own, it cannot know how many of those entries were committed (invariant 5).
     let committed = state.cluster_committed();
     let own = committed.filter(|last| *last.committed_leader_id() == state.vote_ref().leader_id);
     let index = own.or(state.log_ids.last())?.index();

@@ -1,8 +1,8 @@
-//! The runtime that openraft runs on: tokio, with randomness that follows from a seed.
+//! openraft's async runtime: tokio with seeded randomness.
 //!
-//! What is random in consensus is how long to wait before standing for election. A member's tasks
-//! inherit the seed that it was started with, each with a sequence of its own, so a simulation
-//! replays. Outside such a task randomness comes from the operating system.
+//! Raft uses randomness only for election timeouts. Each task of a member derives its own sequence
+//! from the member's seed, which makes simulations reproducible. Outside these tasks, randomness
+//! comes from the operating system.
 
 use std::{cell::Cell, time::Duration};
 
@@ -10,24 +10,24 @@ use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, impls::TokioRuntime};
 use openraft_rt::deterministic_rng::DeterministicRng;
 
-/// Makes generators of the `rand` release that openraft uses.
+/// Creates RNGs of the `rand` version that openraft uses.
 type Generators = DeterministicRng<TokioRuntime>;
 
 tokio::task_local! {
     static SEED: Cell<u64>;
 }
 
-/// Runs a future, and whatever openraft spawns in it, with randomness from the seed.
+/// Runs `future`, and any tasks that openraft spawns from it, with randomness derived from `seed`.
 pub(crate) async fn seeded<F: Future>(seed: u64, future: F) -> F::Output {
     SEED.scope(Cell::new(seed), future).await
 }
 
-/// As [`seeded`], for what does not wait.
+/// Synchronous version of [`seeded`].
 pub(crate) fn seeded_now<T>(seed: u64, work: impl FnOnce() -> T) -> T {
     SEED.sync_scope(Cell::new(seed), work)
 }
 
-/// The next number of the sequence at `seed` (SplitMix64).
+/// Advances `seed` and returns the next SplitMix64 value.
 fn next(seed: &Cell<u64>) -> u64 {
     let state = seed.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
     seed.set(state);
@@ -89,7 +89,7 @@ impl AsyncRuntime for SeededTokio {
     fn thread_rng() -> Self::ThreadLocalRng {
         let seed = SEED.try_with(next).unwrap_or_else(|_| rand::random());
         let generator = Generators::scope(seed, async { Generators::thread_rng() });
-        generator.now_or_never().expect("there is nothing in it to wait for")
+        generator.now_or_never().expect("future is immediately ready")
     }
 
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;

@@ -1,4 +1,4 @@
-//! Putting a member of the Raft group together and setting it going.
+//! Construction and startup of a Raft member.
 
 use std::{
     io,
@@ -38,10 +38,10 @@ use base::{
     types::{MemberId, Version, Vote},
 };
 
-/// Everything that a member of the group is made of.
+/// Dependencies of [`Raft::start`].
 pub struct Parts {
     pub id: MemberId,
-    /// Which start of the member this is.
+    /// Identifies this start of the member's process.
     pub start: ProcessStart,
     pub timing: Timing,
     pub settings: Settings,
@@ -50,11 +50,11 @@ pub struct Parts {
     pub storage: Storage,
     pub hub: WatchHub,
     pub outlet: Outlet,
-    /// Kept at the rules of authentication that have been applied.
+    /// Kept up to date with the applied auth state.
     pub in_force: InForce,
     pub peers: Peers,
     pub workers: Workers,
-    /// For the randomness in elections.
+    /// Seeds the election timeouts.
     pub seed: u64,
 }
 
@@ -70,18 +70,18 @@ pub enum StartError {
     Bind { url: String, error: io::Error },
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// etcd's words.
+    /// Matches etcd's message.
     #[error(
         "invalid downgrade; server version is lower than determined cluster version \
          (current-server-version: {server}, determined-cluster-version: {cluster})"
     )]
     OlderThanCluster { server: String, cluster: Version },
     #[error(
-        "--role=read: the cluster has this member as a voter, and a voter can't stop voting; remove \
-         it and add it again, with a new --data-dir, by `etcdctl member add --learner`"
+        "--role=read: the cluster has this member as a voter, and voters cannot be demoted; \
+         remove it and add it again, with a new --data-dir, using `etcdctl member add --learner`"
     )]
     Votes,
-    /// The store's data differs from that of other members.
+    /// The local data differs from that of other members.
     #[error("{0}")]
     Inconsistent(String),
     #[error("{0}")]
@@ -89,11 +89,11 @@ pub enum StartError {
 }
 
 impl Raft {
-    /// Applies what the log holds beyond the state, and then takes part in the group. What members
-    /// send is answered once [`Peers`] is told of the returned [`Incoming`].
+    /// Replays the log into the state machine and builds the Raft member. Peer messages are handled
+    /// once the returned [`Incoming`] is registered with [`Peers`].
     ///
     /// # Errors
-    /// The settings contradict each other, or the log or the state can't be read.
+    /// Fails if the settings are inconsistent, or the log or state cannot be read.
     pub async fn start(parts: Parts) -> Result<(Raft, Incoming, FirstElection), StartError> {
         let machine = StateMachine::open_telling(parts.storage.clone(), parts.in_force.clone())?;
         let (applied, traced, heard) = (Applied::default(), Traced::default(), Heard::default());
@@ -165,7 +165,7 @@ impl Raft {
         Ok((raft, incoming, FirstElection::new(heard, parts.timing, !parts.seed)))
     }
 
-    /// Begins to stand for elections and to vote. Before this, nothing is sent.
+    /// Starts campaigning and voting. No messages are sent before this call.
     pub fn run(&self, first: FirstElection) {
         self.0.runs.now().start(first.seed);
         tokio::spawn(first.hold(self.clone()));
@@ -173,8 +173,8 @@ impl Raft {
     }
 }
 
-/// Makes the next election's term exceed `least`, the term that the cluster had before it was
-/// restored or adopted. The vote is for no member.
+/// Ensures that the next election uses a term above `min_term`, the cluster's term before it was
+/// restored or adopted. The saved vote is for no member.
 async fn raise_vote(log: &Log, least: u64) -> io::Result<()> {
     match log.state().vote.map_or(0, |vote| vote.term) < least {
         true => log.save_vote(Vote { term: least, node: 0, committed: false }).await,
@@ -182,18 +182,18 @@ async fn raise_vote(log: &Log, least: u64) -> io::Result<()> {
     }
 }
 
-/// A member that has just started has no leader to wait for: it soon asks for votes if it has not
-/// heard from one, where openraft would wait for an election timeout. It begins with a pre-vote,
-/// which a quorum that has a leader refuses, so a restart disturbs no other member. etcd does the
-/// same (`--initial-election-tick-advance`).
+/// Early election after startup, like etcd's `--initial-election-tick-advance`. A member that has
+/// not heard from a leader campaigns after a short delay instead of openraft's full election
+/// timeout. It starts with a pre-vote, which a quorum with a leader rejects, so a restart does not
+/// disrupt the cluster.
 pub struct FirstElection {
     heard: Heard,
-    /// Random, so that members that start together do not take each other's votes; short compared
-    /// with an election timeout.
+    /// Much shorter than an election timeout. Randomized to avoid split votes among members that
+    /// start together.
     after: Duration,
-    /// Only where no other member takes part.
+    /// Campaign early only in a single-member cluster.
     only_alone: bool,
-    /// What else is random in Raft follows from it.
+    /// Seeds the remaining randomness in Raft.
     seed: u64,
 }
 
@@ -204,7 +204,7 @@ impl FirstElection {
         FirstElection { heard, after, only_alone: false, seed: random.random() }
     }
 
-    /// With `early` false, leaves it to the election timeout unless this member is the only one.
+    /// If `early` is false, only a sole member campaigns before the election timeout.
     pub fn early(self, early: bool) -> FirstElection {
         FirstElection { only_alone: !early, ..self }
     }
@@ -216,7 +216,7 @@ impl FirstElection {
         tokio::time::sleep(self.after).await;
         let leads = raft.0.leader.borrow().is_some();
         if self.heard.last().is_none() && !leads && raft.is_voter() && raft.may_campaign() {
-            // An error is Raft's end, which is announced elsewhere.
+            // Fails only if Raft has stopped, which is reported elsewhere.
             let _ = raft.open().await.trigger().elect(true).await;
         }
     }

@@ -1,15 +1,15 @@
-//! openraft, and replacing it by another one.
+//! Supervision and in-process restart of the openraft instance.
 //!
-//! openraft takes its timing when it starts. Only elections and heartbeats as such can be switched
-//! while it runs; the time for which followers refuse votes, and after which a leader that they do
-//! not acknowledge refuses writes, is fixed. So another timing takes another openraft, started in
-//! this process from the same log and the same state. All else goes on: the thread that applies,
-//! the log's writer, the connections, and the callers that wait for an answer.
+//! openraft fixes its timing at startup. Elections and heartbeats can be toggled at runtime, but
+//! the leader lease cannot change: the time for which followers reject votes, and after which an
+//! unacknowledged leader rejects writes. Changing the timing therefore starts a new instance on the
+//! same log and state. The apply thread, the log writer, peer connections and waiting callers all
+//! outlive the restart.
 //!
-//! The new one starts as after a crash of the process, and knows only what the log and the state
-//! hold. It takes that to be durable, so it begins once everything that the old one has written is,
-//! and once nothing of the old one is left that could change it. What the old one had not answered
-//! is asked again, or answered when it is applied.
+//! The new instance recovers as if after a crash, from the log and state alone, and assumes that
+//! they are durable. It therefore starts only when all writes of the old instance are synced and
+//! none of its tasks can modify them. Requests that the old instance left pending are retried, or
+//! complete when their entry is applied.
 
 use std::{
     ops::Deref,
@@ -40,14 +40,14 @@ use super::{
 use crate::settings::Settings;
 use base::{sync::watch, types::MemberId};
 
-/// How long an openraft that is to end may take to answer what it has been asked: as long as a slow
-/// disk takes. It is asked nothing new meanwhile, so not for long.
+/// Time that an outgoing instance gets to finish in-flight calls. Enough for a slow disk, but short
+/// because new calls are blocked meanwhile.
 const LAST_ANSWERS: Duration = Duration::from_secs(1);
 
-/// Orders that wait for the one before them. They come one at a time.
+/// Capacity of the supervisor's queue. Requests normally arrive one at a time.
 const ORDERS_MAX: usize = 4;
 
-/// What every openraft of a member is made of.
+/// Dependencies shared by successive openraft instances.
 pub(super) struct Makings {
     pub(super) id: MemberId,
     pub(super) settings: Settings,
@@ -55,7 +55,7 @@ pub(super) struct Makings {
     pub(super) machine: ApplyHandle,
     pub(super) peers: Peers,
     pub(super) leader: watch::Receiver<Option<MemberId>>,
-    /// Whether the member stands for election by itself.
+    /// Whether the member starts elections automatically.
     pub(super) campaigns: Arc<AtomicBool>,
     pub(super) pictures: Pictures,
     pub(super) traced: Traced,
@@ -63,26 +63,26 @@ pub(super) struct Makings {
     pub(super) random: StdRng,
 }
 
-/// One openraft, from its start to its end.
+/// A single openraft instance.
 pub(super) struct Run {
     pub(super) open: OpenRaft,
     pub(super) metrics: MetricsReceiver,
     pub(super) timing: Timing,
-    /// Cancelled when another one is to take its place.
+    /// Cancelled when replacement of this instance begins.
     replaced: CancellationToken,
-    /// What it has been asked and has not answered.
+    /// In-flight calls.
     calls: TaskTracker,
-    /// Its parts that read the log or change the state.
+    /// Live handles through which the instance reads the log or modifies the state.
     hands: TaskTracker,
 }
 
-/// A question to openraft: as long as there is one, it is not replaced.
+/// Access to the current instance. Holding it delays replacement, by at most `DRAIN_TIMEOUT`.
 pub(super) struct Call {
     run: Arc<Run>,
     _under_way: TaskTrackerToken,
 }
 
-/// The runs of a member's openraft, of which the newest counts. Clones share them.
+/// Tracks the current openraft instance and replaces it on request. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Runs {
     run: watch::Receiver<Arc<Run>>,
@@ -95,7 +95,7 @@ enum Order {
 }
 
 impl Makings {
-    /// Builds an openraft that does not run yet.
+    /// Builds an instance without starting it.
     async fn build(&mut self, timing: Timing) -> Result<Run, StartError> {
         let config = openraft_config(timing, &self.settings)?;
         let config = Config { enable_elect: self.campaigns.load(Ordering::Relaxed), ..config };
@@ -119,12 +119,12 @@ impl Makings {
         })
     }
 
-    /// Ends the old one, starts another one, and waits until that has reported its state.
+    /// Shuts down `old`, starts a new instance and waits for its first metrics.
     async fn replace(&mut self, old: &Run, timing: Timing) -> Result<Run, StartError> {
         old.replaced.cancel();
         old.calls.close();
         let _ = timeout(LAST_ANSWERS, old.calls.wait()).await;
-        // What was proposed before has either been refused or is in the log once this is answered.
+        // Barrier: once this returns, every earlier proposal has been appended or rejected.
         let _ = old.open.with_raft_state(|_| ()).await;
         let _ = old.open.shutdown().await;
         old.hands.close();
@@ -137,7 +137,7 @@ impl Makings {
         Ok(new)
     }
 
-    /// Carries out orders until the last one, or until no caller is left that could give any.
+    /// Handles requests until shutdown or until all senders are dropped.
     async fn serve(mut self, mut orders: mpsc::Receiver<Order>, run: watch::Sender<Arc<Run>>) {
         while let Some(order) = orders.recv().await {
             let now = run.borrow().clone();
@@ -145,48 +145,48 @@ impl Makings {
                 Order::Replace(timing, done) => {
                     if !now.is_ended() && now.timing != timing {
                         let next = self.replace(&now, timing).await.unwrap_or_else(|error| {
-                            error!(%error, "Raft does not start again");
+                            error!(%error, "failed to restart Raft");
                             now.ended()
                         });
                         run.send_replace(Arc::new(next));
-                        // This may have changed while there was no openraft to be told.
+                        // The flag may have changed while no instance was running.
                         let campaigns = self.campaigns.load(Ordering::Relaxed);
                         run.borrow().open.runtime_config().elect(campaigns);
                     }
                     done
                 }
                 Order::End(done) => {
-                    // It ends in any case; a task that panicked has aborted the process.
+                    // Errors do not matter: it stops anyway, and a panic aborts the process.
                     let _ = now.open.shutdown().await;
                     let _ = done.send(());
                     return;
                 }
             };
-            // The caller may have given up.
+            // The caller may be gone.
             let _ = done.send(());
         }
     }
 }
 
 impl Run {
-    /// Begins to stand for elections and to vote. Before this, nothing is sent.
+    /// Starts campaigning and voting. No messages are sent before this call.
     pub(super) fn start(&self, seed: u64) {
         runtime::seeded_now(seed, || self.open.run());
         let beating = beat(self.open.clone(), self.metrics.clone(), self.timing.heartbeat);
         tokio::spawn(self.replaced.clone().run_until_cancelled_owned(beating));
     }
 
-    /// It has ended, and no other one takes its place.
+    /// Returns whether the instance has stopped with no replacement coming.
     fn is_ended(&self) -> bool {
         !self.is_replaced() && self.metrics.borrow_watched().running_state.is_err()
     }
 
-    /// Another one takes its place, or has taken it.
+    /// Returns whether the instance has been or is being replaced.
     pub(super) fn is_replaced(&self) -> bool {
         self.replaced.is_cancelled()
     }
 
-    /// The same run, as one that no other follows.
+    /// Returns a copy that is not marked as replaced, and thus reports as stopped.
     fn ended(&self) -> Run {
         Run {
             open: self.open.clone(),
@@ -199,10 +199,10 @@ impl Run {
     }
 }
 
-/// Has a leader send heartbeats.
+/// Triggers heartbeats while this member is the leader.
 ///
-/// openraft would do it by itself, but waits for each answer only until the next heartbeat is due:
-/// with a longer round trip, none would count.
+/// openraft's built-in heartbeats wait for each response only until the next one is due, so none
+/// would count if the round trip exceeded the interval.
 async fn beat(open: OpenRaft, metrics: MetricsReceiver, every: Duration) {
     let mut beats = interval(every);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -219,7 +219,7 @@ async fn beat(open: OpenRaft, metrics: MetricsReceiver, every: Duration) {
 }
 
 impl Runs {
-    /// Builds the first openraft, which is to be started.
+    /// Builds the first instance. The caller must start it.
     pub(super) async fn new(mut makings: Makings, timing: Timing) -> Result<Runs, StartError> {
         let (sender, run) = watch::channel(Arc::new(makings.build(timing).await?));
         let (orders, inbox) = mpsc::channel(ORDERS_MAX);
@@ -227,7 +227,7 @@ impl Runs {
         Ok(Runs { run, orders })
     }
 
-    /// The newest one, which may have ended.
+    /// Returns the latest instance, which may have stopped.
     pub(super) fn now(&self) -> Arc<Run> {
         self.run.borrow().clone()
     }
@@ -236,7 +236,7 @@ impl Runs {
         self.run.borrow().timing
     }
 
-    /// Looks at openraft's metrics. openraft waits meanwhile, so `look` must be quick.
+    /// Calls `f` with openraft's metrics. `f` blocks openraft and must be quick.
     pub(super) fn look<T>(&self, look: impl FnOnce(&OpenMetrics) -> T) -> T {
         look(&self.now().metrics.borrow_watched())
     }
@@ -245,7 +245,7 @@ impl Runs {
         self.run.borrow().is_ended()
     }
 
-    /// The one that takes the place of `old`, which has ended; `None` when none does.
+    /// Waits for the replacement of the stopped instance `old`. Returns `None` if there is none.
     pub(super) async fn after(&self, old: &Arc<Run>) -> Option<Arc<Run>> {
         if !old.is_replaced() {
             return None;
@@ -255,11 +255,11 @@ impl Runs {
         Some(next.clone())
     }
 
-    /// The openraft to ask: waits while one takes the place of another.
+    /// Returns a guard for the current instance, waiting out any replacement in progress.
     pub(super) async fn call(&self) -> Call {
         let mut run = self.now();
         loop {
-            // In this order: a run is marked as replaced before its last calls are waited for.
+            // Take the token first: an instance is marked as replaced before its calls are drained.
             let under_way = run.calls.token();
             if !run.is_replaced() {
                 return Call { run, _under_way: under_way };
@@ -272,7 +272,7 @@ impl Runs {
         }
     }
 
-    /// Goes on with this timing; returns once it is in force, or Raft has ended.
+    /// Switches to `timing`. Returns once it is in effect or Raft has stopped.
     pub(super) async fn replace(&self, timing: Timing) {
         self.order(|done| Order::Replace(timing, done)).await;
     }
@@ -283,7 +283,7 @@ impl Runs {
 
     async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) {
         let (done, is_done) = oneshot::channel();
-        // This fails when orders are no longer taken: Raft has ended.
+        // Sending fails only if Raft has stopped.
         if self.orders.send(order(done)).await.is_ok() {
             let _ = is_done.await;
         }
@@ -291,12 +291,12 @@ impl Runs {
 }
 
 impl Call {
-    /// Ends the call; what it has begun may still go on.
+    /// Releases the guard. Work started through it may continue.
     pub(super) fn leave(self) -> Arc<Run> {
         self.run
     }
 
-    /// Returns when this openraft is to be replaced.
+    /// Resolves when replacement of this instance begins.
     pub(super) fn replaced(&self) -> impl Future<Output = ()> + Send + use<> {
         self.run.replaced.clone().cancelled_owned()
     }

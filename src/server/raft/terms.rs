@@ -1,8 +1,9 @@
-//! The term in response headers: that of the state that answered, not Raft's current term.
+//! Terms for response headers. A header carries the term of the applied state that served the
+//! request, not Raft's current term.
 //!
-//! Clients such as Patroni take a lower term than one they have seen as the sign of a stale member.
-//! So a member that is catching up must not put the newest term on old data, and the term must not
-//! fall when a cluster goes on under the same id.
+//! Clients such as Patroni treat a term lower than one they have seen as a sign of a stale member.
+//! A lagging member must therefore not label old data with the latest term, and the term must not
+//! decrease while the cluster ID stays the same.
 
 use std::sync::{
     Arc,
@@ -18,32 +19,32 @@ use super::{
 };
 use base::types::{LogId, Revision, Vote};
 
-/// Terms that are remembered. A view would have to stay open over as many elections to need more.
+/// Number of terms retained. Only a view that stays open across this many elections needs more.
 const TERMS_MAX: usize = 64;
 
-/// Which term was being applied at which revision. Written by the apply thread only.
+/// Maps revisions to the terms in which they were applied. Written only by the apply thread.
 #[derive(Default)]
 pub struct Terms {
-    /// The revision at which each term began to be applied; both ascending.
+    /// The first revision of each term, ascending in both.
     starts: ArcSwap<Vec<(Revision, u64)>>,
-    /// The term that the cluster had before it was restored or adopted; 0 if there is none.
+    /// The cluster's term before it was restored or adopted, or 0.
     least: AtomicU64,
 }
 
 impl Terms {
-    /// The term of the newest applied entry.
+    /// Returns the term of the last applied entry.
     pub fn newest(&self) -> u64 {
         self.at_least(self.starts.load().last().map_or(0, |(_, term)| *term))
     }
 
-    /// The latest term in which `revision` was the store's revision.
+    /// Returns the latest term in which `revision` was the current revision.
     pub fn at(&self, revision: i64) -> u64 {
         let starts = self.starts.load();
         let began = starts.iter().rev().find(|(start, _)| start.get() <= revision);
         self.at_least(began.or(starts.first()).map_or(0, |(_, term)| *term))
     }
 
-    /// `term`, or the cluster's term before it was restored or adopted if that is higher.
+    /// Returns the greater of `term` and the cluster's term before it was restored or adopted.
     pub fn at_least(&self, term: u64) -> u64 {
         term.max(self.least.load(Ordering::Relaxed))
     }
@@ -52,10 +53,10 @@ impl Terms {
         self.least.fetch_max(term, Ordering::Relaxed);
     }
 
-    /// An entry of `term` has been applied, and has left the store at `revision`.
+    /// Records that an entry of `term` was applied, leaving the store at `revision`.
     pub(super) fn applied(&self, term: u64, revision: Revision) {
         let starts = self.starts.load();
-        // The revision falls when a standby copies its source again.
+        // The revision decreases when a standby recopies its source.
         if starts.last().is_some_and(|(start, known)| *known == term && *start <= revision) {
             return;
         }
@@ -66,21 +67,22 @@ impl Terms {
 }
 
 impl Raft {
-    /// Has this member, if it leads in a lower term, elected again in `term`.
+    /// Gets this member re-elected in `term` if it is the leader in a lower term.
     ///
-    /// It grants a vote of the term before to no member, and campaigns as after a leadership
-    /// transfer. Any member may raise its own vote at any time, and the others do not wait for the
-    /// leader's lease, so writes pause for one round of votes. Returns before the election is over.
+    /// The member grants a vote for a nonexistent candidate in `term - 1`, then campaigns as if
+    /// after a leadership transfer. Raising one's own vote is always safe, and the other voters
+    /// skip the leader lease, so writes pause for only one voting round. Does not wait for the
+    /// election.
     pub(crate) async fn raise_term(&self, term: u64) {
         if !self.leads() || self.look(|metrics| metrics.current_term) >= term {
             return;
         }
-        // Greater than every real vote of that term, which may be the present one.
+        // Greater than any real vote in that term, which may be the current term.
         let vote = vote_to_open(Vote { term: term - 1, node: u64::MAX, committed: false });
         let last_log_id = Some(log_id_to_open(LogId { term: u64::MAX, node: 0, index: 0 }));
         let open = self.open().await;
         let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
-        // An error is Raft's end, which is announced elsewhere.
+        // Fails only if Raft has stopped, which is reported elsewhere.
         if open.vote(request).await.is_ok_and(|reply| reply.vote_granted) {
             let transfer = TransferLeaderRequest::new(vote, self.id().0, None);
             let _ = open.handle_transfer_leader(transfer).await;

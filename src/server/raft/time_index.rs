@@ -1,4 +1,4 @@
-//! The revisions and stamps of the entries that this process has applied.
+//! In-memory index of the revisions and timestamps of entries applied by this process.
 
 use std::{
     collections::VecDeque,
@@ -10,16 +10,16 @@ use base::{
     types::{LogId, Revision},
 };
 
-/// The newest stamps, which are all kept.
+/// Number of recent marks kept at full resolution.
 const RECENT_MAX: usize = 4096;
 
-/// Older ones are thinned to one in this many milliseconds.
+/// Older marks are downsampled to one per this interval.
 const SPACING_MS: i64 = 250;
 
-/// About four hours of a cluster that is never idle, in 4 MiB.
+/// Covers about 4 hours of continuous writes in 4 MiB.
 const OLDER_MAX: usize = 1 << 16;
 
-/// A mark for the last entry of each time, in the order of the log.
+/// Holds a mark for the last entry of each timestamp, in log order.
 #[derive(Default)]
 pub struct Timeline(Mutex<Marks>);
 
@@ -29,12 +29,12 @@ struct Marks {
     recent: VecDeque<Mark>,
 }
 
-/// What an entry says of its time.
+/// The time information that an entry carries.
 pub(super) enum Timed {
-    /// It is no command, and changes nothing that clients have stored.
+    /// Not a command; does not change client data.
     Internal,
     Command(Option<Box<Stamp>>),
-    /// It stands for all entries that a snapshot has replaced.
+    /// Stands for all entries replaced by a snapshot.
     Unknown,
 }
 
@@ -52,17 +52,17 @@ impl Timeline {
         }
     }
 
-    /// All marks, the oldest first.
+    /// Returns all marks, oldest first.
     pub fn marks(&self) -> Vec<Mark> {
         self.lock().all().copied().collect()
     }
 
-    /// The last mark that is not beyond an entry.
+    /// Returns the last mark at or before `index`.
     pub fn up_to(&self, index: u64) -> Option<Mark> {
         self.lock().all().rfind(|mark| mark.index <= index).copied()
     }
 
-    /// By when a revision was made, in milliseconds since 1970, if that is known.
+    /// Returns an upper bound on the time at which `revision` was written, in Unix ms, if known.
     pub fn time_of(&self, revision: i64) -> Option<i64> {
         let marks = self.lock();
         let within = |part: &VecDeque<Mark>| {
@@ -74,7 +74,7 @@ impl Timeline {
     }
 
     fn lock(&self) -> MutexGuard<'_, Marks> {
-        self.0.lock().expect("no code panics while it holds this lock")
+        self.0.lock().expect("lock is not poisoned")
     }
 }
 

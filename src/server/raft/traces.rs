@@ -1,5 +1,5 @@
-//! The newest entries whose traces are recorded: a trace is not part of the log, so each member
-//! remembers it separately, from the entry's arrival until newer ones take its place.
+//! Trace contexts of recent log entries. Contexts are not stored in the log, so each member caches
+//! them from an entry's arrival until newer entries evict it.
 
 use std::{
     collections::BTreeMap,
@@ -16,33 +16,33 @@ use base::{
     types::{LogId, TraceContext},
 };
 
-/// Entries remembered, about a hundred bytes each. More than a second's worth, unless all of a busy
-/// member's traces are recorded; what is forgotten is missing from its trace.
+/// Cache capacity, at about 100 bytes per entry. Lasts over a second unless a busy member samples
+/// every trace. Spans of evicted entries are missing from their traces.
 const ENTRIES_MAX: usize = 4096;
 
-/// Work on one of several entries.
+/// A span for one entry of a batch.
 pub(crate) struct Following {
     pub(crate) position: u32,
     pub(crate) id: LogId,
-    /// What spans elsewhere follow from: this span or, where this member records none, the one that
-    /// it would have followed from.
+    /// Parent context for remote spans: this span or, if this member records none, its would-be
+    /// parent.
     pub(crate) context: TraceContext,
     pub(crate) span: Span,
 }
 
-/// Clones share what is remembered.
+/// Cache of trace contexts by log ID. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Traced(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Index of the newest entry that has ever been remembered: later ones need not be looked up.
+    /// Highest index ever cached. Later entries skip the lookup.
     newest: AtomicU64,
     entries: Mutex<BTreeMap<u64, (LogId, TraceContext)>>,
 }
 
 impl Traced {
-    /// The span of writing an entry to the log; what comes later in the trace follows from it.
+    /// Starts the span for appending an entry, and caches it as the parent of later spans.
     pub(crate) fn append(&self, id: LogId, trace: TraceContext) -> Span {
         let span = traces::follow(trace, "append", Kind::Internal);
         describe(&span, id);
@@ -56,17 +56,17 @@ impl Traced {
         span
     }
 
-    /// Spans of applying those of the entries that are remembered.
+    /// Starts an apply span for each traced entry in `ids`.
     pub(crate) fn apply(&self, ids: impl Iterator<Item = LogId>) -> Vec<Span> {
         self.follow(ids, "apply", Kind::Internal).into_iter().map(|follow| follow.span).collect()
     }
 
-    /// Spans of sending those of the entries that are remembered, with their positions.
+    /// Starts a replication span for each traced entry in `ids`.
     pub(crate) fn replicate(&self, ids: impl Iterator<Item = LogId>) -> Vec<Following> {
         self.follow(ids, "replicate", Kind::Client)
     }
 
-    /// `ids` follow each other. Allocates nothing when none is remembered.
+    /// `ids` must be consecutive. Does not allocate if none is traced.
     fn follow(
         &self,
         ids: impl Iterator<Item = LogId>,
@@ -94,7 +94,7 @@ impl Traced {
         remembered.into_iter().map(follow).collect()
     }
 
-    /// What a panic elsewhere leaves behind is a whole map.
+    /// Ignores poisoning, since a panic cannot leave the map inconsistent.
     fn entries(&self) -> MutexGuard<'_, BTreeMap<u64, (LogId, TraceContext)>> {
         self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,12 +106,12 @@ fn describe(span: &Span, id: LogId) {
     traces::set(span, "raft.index", number(id.index));
 }
 
-/// Spans of requests that have been sent on one stream and not been answered.
+/// Spans of unacknowledged requests on an append stream.
 #[derive(Default)]
 pub(crate) struct Unanswered {
-    /// Index of the last entry of each, in order. Bounded by the stream's window.
+    /// Each span with the index of its last entry, ascending. Bounded by the stream's window.
     spans: Mutex<Vec<(u64, Span)>>,
-    /// How many: mostly none, and then the spans need not be locked.
+    /// Length of `spans`. Usually 0, in which case the lock is skipped.
     count: AtomicU64,
 }
 
@@ -121,7 +121,7 @@ impl Unanswered {
         self.count.fetch_add(1, Ordering::Release);
     }
 
-    /// Ends the spans of entries up to this one.
+    /// Closes the spans of all entries up to `index`.
     pub(crate) fn answered(&self, index: u64) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;

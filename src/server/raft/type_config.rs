@@ -1,4 +1,4 @@
-//! openraft's types as we fill them in, and conversions between them and our own.
+//! openraft type configuration, and conversions between openraft's types and Orrery's.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -18,7 +18,7 @@ use base::{
 };
 
 openraft::declare_raft_types!(
-    /// Commands are opaque bytes here: encoded once where they are proposed, decoded where applied.
+    /// Commands are opaque to Raft: encoded once when proposed and decoded when applied.
     pub(crate) TypeConfig:
         D = EncodedCommand,
         R = (),
@@ -30,7 +30,8 @@ openraft::declare_raft_types!(
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct EncodedCommand {
     pub(crate) bytes: Bytes,
-    /// Until the entry is in the log, if its trace is recorded. Boxed because few are.
+    /// Trace context of a sampled command, held until the entry is appended. Boxed because it is
+    /// rare.
     pub(crate) trace: Option<Box<TraceContext>>,
 }
 
@@ -94,7 +95,7 @@ pub(crate) fn entry_from_open(entry: OpenEntry) -> log::Entry {
 }
 
 /// # Errors
-/// The entry holds a membership that does not decode.
+/// Fails if the entry holds a malformed membership.
 pub(crate) fn entry_to_open(entry: log::Entry) -> Result<OpenEntry, BadMembership> {
     let payload = match entry.kind {
         log::EntryKind::Blank => EntryPayload::Blank,
@@ -104,14 +105,14 @@ pub(crate) fn entry_to_open(entry: log::Entry) -> Result<OpenEntry, BadMembershi
     Ok(OpenEntry::new(log_id_to_open(entry.id), payload))
 }
 
-/// The bytes are not a membership.
+/// An encoded membership is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a Raft membership does not decode")]
+#[error("failed to decode Raft membership")]
 pub(crate) struct BadMembership;
 
-/// A membership as it stands in logs and snapshots: the number of configurations (two while one
-/// replaces the other), each as a list of voters; then the list of learners. Numbers are
-/// little-endian, lists start with their length as u32.
+/// Encodes a membership for logs and snapshots: the number of configurations (2 during joint
+/// consensus), the voter list of each, then the learner list. Integers are little-endian, and lists
+/// have a u32 length prefix.
 pub(crate) fn encode_membership(membership: &OpenMembership) -> Bytes {
     let mut out = BytesMut::new();
     let configs = membership.get_joint_config();
@@ -123,7 +124,7 @@ pub(crate) fn encode_membership(membership: &OpenMembership) -> Bytes {
     out.freeze()
 }
 
-/// The membership of a group that begins with these voters.
+/// Returns the encoded membership of a new group with these voters.
 pub fn founding_membership(voters: impl IntoIterator<Item = MemberId>) -> Bytes {
     let voters: BTreeSet<u64> = voters.into_iter().map(|id| id.0).collect();
     encode_membership(&OpenMembership::new_with_defaults(vec![voters], []))
@@ -154,7 +155,7 @@ pub(crate) fn decode_membership(mut bytes: Bytes) -> Result<OpenMembership, BadM
     Ok(Membership::new_with_defaults(joint, learners))
 }
 
-/// A membership with the entry that it comes from; empty when there is none.
+/// Encodes a membership prefixed with its log ID. The result is empty if there is no log ID.
 pub(crate) fn encode_stored_membership(stored: &OpenStoredMembership) -> Bytes {
     let mut out = BytesMut::new();
     if let Some(id) = stored.log_id() {
@@ -167,7 +168,8 @@ pub(crate) fn encode_stored_membership(stored: &OpenStoredMembership) -> Bytes {
     out.freeze()
 }
 
-/// The entry that a membership comes from and its encoding, as a state's position holds them.
+/// Splits a stored membership into its log ID and encoded membership, as a state's position holds
+/// them.
 pub(crate) fn decode_stored_membership(
     mut bytes: Bytes,
 ) -> Result<Option<(LogId, Bytes)>, BadMembership> {

@@ -1,9 +1,9 @@
-//! Members that vote and have the log, and hold no keys: when one of them leads, and what is sent
-//! to it and by it.
+//! Witnesses: voters that store the log but no keys. Covers their leadership and snapshots.
 //!
-//! A witness could serve no client, so it stands for election only when a voter that holds keys
-//! asks for votes and lacks entries that the witness has. It leads until such a voter has them,
-//! too, and hands over. A voter with as long a log wins its votes, and the witness never leads.
+//! A witness cannot serve clients, so it campaigns only when a data-bearing voter requests votes
+//! while lacking entries that the witness has. It leads until such a voter has caught up, then
+//! transfers leadership. If the voter's log is equally long, the witness votes for it and never
+//! leads.
 
 use std::{collections::BTreeSet, sync::RwLock};
 
@@ -16,14 +16,13 @@ use crate::{
 };
 use base::types::{LogId, MemberId};
 
-const UNPOISONED: &str = "no code panics while it holds this lock";
+const UNPOISONED: &str = "lock is not poisoned";
 
-/// Which members are witnesses, as far as this one knows.
+/// The members locally known to be witnesses.
 #[derive(Default)]
 pub(super) struct Witnesses(RwLock<BTreeSet<MemberId>>);
 
-/// Which member comes first when the leader is gone: the one with the longest log, of those with
-/// the same log one that holds keys, and then the one with the greatest id.
+/// Precedence in a fast election: longest log, then data-bearing over witness, then highest ID.
 pub(super) type Rank = (Option<LogId>, bool, MemberId);
 
 impl Raft {
@@ -39,14 +38,14 @@ impl Raft {
         (last, !self.is_witness(id), id)
     }
 
-    /// Index of the newest entry that this member's log no longer has.
+    /// Returns the index of the last purged entry.
     pub(crate) fn purged(&self) -> Option<u64> {
         let metrics = self.0.runs.now().open.data_metrics();
         metrics.borrow_watched().purged.as_ref().map(super::openraft_index)
     }
 
-    /// Waits until this member leads and a voter that holds keys has its log, but for a few entries
-    /// that are under way. `None` when Raft ends before.
+    /// Waits until this member is the leader and a data-bearing voter has caught up, apart from a
+    /// few in-flight entries. Returns that voter, or `None` if Raft stops first.
     pub(crate) async fn until_relieved(&self) -> Option<MemberId> {
         self.until(|metrics| {
             let last = metrics.last_log_index.unwrap_or(0);
@@ -58,15 +57,16 @@ impl Raft {
             let is_near = |at: Option<u64>| at.is_some_and(|at| at + TRANSFER_LAG_MAX >= last);
             let mut fit = matched(metrics)?;
             fit.retain(|id, index| can_lead(*id) && is_near(*index));
-            // Two witnesses that do not know yet what the other is must not take turns for ever.
+            // Rotate by term, so that two witnesses unaware of each other's role do not pass
+            // leadership back and forth forever.
             let turn = usize::try_from(metrics.current_term).unwrap_or(0) % fit.len().max(1);
             fit.into_keys().nth(turn)
         })
         .await
     }
 
-    /// Index of the newest entry that is committed and that all of these members have; `None` when
-    /// this member does not lead.
+    /// Returns the highest committed index that all of `ids` have replicated, or `None` if this
+    /// member is not the leader.
     pub(crate) fn shared_by(&self, ids: impl IntoIterator<Item = MemberId>) -> Option<u64> {
         let matched = self.look(matched)?;
         let others = ids.into_iter().filter(|id| *id != self.0.id);
@@ -75,16 +75,16 @@ impl Raft {
     }
 }
 
-/// The part of a snapshot that a member is sent: no keys if it is a witness. The error says why
-/// there is nothing to send.
+/// Returns the snapshot and the scope to send to `to`; a witness gets no keys. Fails with a reason
+/// if there is nothing to send.
 pub(super) fn parcel(data: SnapshotData, to: MemberId) -> Result<(Picture, Scope), &'static str> {
     match data {
-        SnapshotData::Incoming(_) => Err("a snapshot that came in can't be sent on"),
+        SnapshotData::Incoming(_) => Err("cannot forward an incoming snapshot"),
         SnapshotData::Outgoing(picture) if picture.store.scope() == Scope::Cluster => {
             Err("a witness has no keys to send")
         }
         SnapshotData::Outgoing(picture) => {
-            // If the picture can't be read, the export says so.
+            // A read error resurfaces during the export.
             let role =
                 Members::read(&*picture.store).map_or(Role::Voter, |members| members.role(to));
             let scope = if role == Role::Witness { Scope::Cluster } else { Scope::Everything };

@@ -1,4 +1,4 @@
-//! Where the log's writer and the apply loop run: both block on the disk.
+//! Executors for the log writer and the apply loop, both of which block on disk I/O.
 
 use std::{
     io,
@@ -6,12 +6,12 @@ use std::{
     thread::{Builder, JoinHandle},
 };
 
-/// Where they run, as chosen by the code that starts the member.
+/// Execution mode, chosen by the code that starts the member.
 #[derive(Clone, Debug)]
 pub enum Workers {
-    /// Each on a thread of its own.
+    /// A dedicated thread per worker.
     Threads(Threads),
-    /// As tasks of the runtime, so that a simulation decides the order of everything.
+    /// Runtime tasks, so that a simulation controls all scheduling.
     Tasks,
 }
 
@@ -31,29 +31,29 @@ impl Workers {
     }
 }
 
-/// The threads of a member; clones share them.
+/// A member's worker threads. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Threads(Arc<Mutex<Vec<JoinHandle<()>>>>);
 
 impl Threads {
     fn spawn(&self, name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
-        // The work needs nothing of a runtime: it waits on channels and blocks on the disk.
+        // No tokio runtime is needed: workers only wait on channels and disk I/O.
         let thread = Builder::new().name(name.to_owned());
         let thread = thread.spawn(move || futures::executor::block_on(work))?;
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
         Ok(())
     }
 
-    /// Waits until they have ended, each with everything that it held. Each ends when no caller is
-    /// left that could give it work: the runtime that the member ran on must be gone.
+    /// Waits until all threads have exited and dropped their resources. A thread exits once all its
+    /// senders are gone, so the member's runtime must be dropped first.
     ///
-    /// The process must not end before: at its exit RocksDB destroys what all its stores share, and
-    /// a thread that closes one at that moment aborts the process.
+    /// Must be called before the process exits. RocksDB destroys its global state at exit, and a
+    /// thread that closes a database at that point aborts the process.
     pub fn join(&self) {
         let threads: Vec<_> =
             self.0.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect();
         for thread in threads {
-            // A thread that panicked has aborted the process.
+            // A panic would already have aborted the process.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! What is asked of a source.
+//! Typed RPCs to the source cluster.
 
 use std::time::Duration;
 
@@ -16,14 +16,15 @@ use base::proto::{
     },
 };
 
-/// How long the next answer of a stream may take where one is due.
+/// Timeout for a stream response that is expected promptly.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// etcd handles the renewals of a stream one by one, and a follower asks its leader for each.
+/// Renewals are spread over many streams, because etcd handles each stream sequentially and a
+/// follower forwards every renewal to its leader.
 const RENEWAL_STREAMS: usize = 32;
 const RENEWALS_PER_STREAM_MIN: usize = 64;
 
-/// A request with one answer.
+/// The request of a unary RPC.
 pub(crate) trait Call: Message + Clone + 'static {
     const PATH: &'static str;
     type Answer: Message + Default + 'static;
@@ -75,38 +76,39 @@ impl Call for ClustersListRequest {
     type Answer = ClustersResponse;
 }
 
-/// The path of the call for watches.
+/// gRPC path of the Watch RPC.
 pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The messages with which a source answers one call.
+/// The response stream of an RPC to the source.
 pub(crate) struct Answers<A> {
     link: Link,
     messages: Streaming<A>,
 }
 
-/// One watcher at a source.
+/// A watch on the source.
 pub(crate) struct Events(Answers<WatchResponse>);
 
-/// A watcher of all keys from a revision on; 0 stands for the next.
+/// Returns a request to watch all keys from `start_revision`; 0 means the next revision.
 pub(crate) fn everything(start_revision: i64) -> WatchCreateRequest {
     let (key, range_end) = ("\0".into(), "\0".into());
     WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }
 
 impl Link {
-    /// The source's id and newest revision. Afterwards this endpoint's member has applied all that
-    /// was acknowledged before the call.
+    /// Returns the source's cluster ID and current revision. On return, this endpoint has applied
+    /// every write acknowledged before the call.
     pub(crate) async fn head(&self) -> Result<ResponseHeader, Error> {
         Ok(self.call(smallest_key()).await?.header.unwrap_or_default())
     }
 
-    /// The source's compaction floor, if it is above a revision that the source has had.
+    /// Returns the source's compact revision if it is above `revision`, which must not be in the
+    /// future.
     pub(crate) async fn floor_above(&self, revision: i64) -> Result<Option<i64>, Error> {
         match self.call(RangeRequest { revision, serializable: true, ..smallest_key() }).await {
             Err(error) if error.is_compacted() => {}
             other => return other.map(|_| None),
         }
-        // Only a watch is told where the floor is.
+        // Only a watch response reveals the compact revision.
         let create = WatchCreateRequest { range_end: "".into(), ..everything(revision) };
         let mut events = self.watch(create).await?;
         let told = async {
@@ -125,7 +127,7 @@ impl Link {
         Ok(Events(self.stream(WATCH, requests).await?))
     }
 
-    /// Opens a call with several messages, with the token that the last simple call has left.
+    /// Opens a streaming RPC, using the token from the last unary call.
     pub(crate) async fn stream<Q, A>(
         &self,
         path: &'static str,
@@ -139,13 +141,13 @@ impl Link {
         Ok(Answers { link: self.clone(), messages })
     }
 
-    /// All leases, the next to end first, as this endpoint's member has them.
+    /// Returns the IDs of all leases known to this endpoint, earliest expiry first.
     pub(crate) async fn leases(&self) -> Result<Vec<i64>, Error> {
         let listed = self.call(LeaseLeasesRequest {}).await?;
         Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// Renews leases, and returns the seconds of each: 0 for one that has ended.
+    /// Renews leases and returns their TTLs in seconds, with 0 for an expired lease.
     pub(crate) async fn renew(&self, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
         let per_stream = ids.len().div_ceil(RENEWAL_STREAMS).max(RENEWALS_PER_STREAM_MIN);
         let streams: Vec<_> =
@@ -166,36 +168,36 @@ impl Link {
 }
 
 impl<A> Answers<A> {
-    /// `None` after the last.
+    /// Returns the next response, or `None` at the end of the stream.
     pub(crate) async fn next(&mut self) -> Result<Option<A>, Error> {
         self.messages.message().await.map_err(|status| self.link.failed(&status))
     }
 
-    /// The same where one must come.
+    /// Like `next`, but treats the end of the stream as an error.
     pub(crate) async fn expect_next(&mut self) -> Result<A, Error> {
-        self.next().await?.ok_or_else(|| Error::Lost("the source has ended the stream".to_owned()))
+        self.next().await?.ok_or_else(|| Error::Lost("source closed the stream".to_owned()))
     }
 }
 
 impl Events {
-    /// As [`Events::next`], where a response is due.
+    /// Like [`SourceWatch::next`], with a timeout.
     pub(crate) async fn expect_next(&mut self) -> Result<WatchResponse, Error> {
         self.0.link.clone().within(ANSWER_TIMEOUT, self.next()).await
     }
 
-    /// Waits for as long as nothing happens. A watcher that ends for another reason than a
-    /// compaction is an error.
+    /// Waits indefinitely for the next response. Fails if the watch is cancelled for any reason
+    /// other than compaction.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
         let response = self.0.expect_next().await?;
         if response.canceled && response.compact_revision == 0 {
             let why = response.cancel_reason;
-            return Err(Error::Lost(format!("the source has ended the watch: {why}")));
+            return Err(Error::Lost(format!("source cancelled the watch: {why}")));
         }
         Ok(response)
     }
 }
 
-/// The cheapest read.
+/// Returns the cheapest possible read.
 pub(super) fn smallest_key() -> RangeRequest {
     RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() }
 }

@@ -1,4 +1,4 @@
-//! Streams to a source, through its proxy and with its certificates, and why there is none.
+//! Dials the source cluster through its proxy and with its certificates, and diagnoses failures.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,20 +17,20 @@ use base::{
     tool::plain,
 };
 
-/// For a proxy, TCP and TLS together: several round trips across an ocean.
+/// Covers the proxy, TCP and TLS handshakes: several intercontinental round trips.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a client of HTTP/2 says first, with empty settings.
+/// The HTTP/2 client preface, with an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 pub(super) struct Dialler {
     proxies: Proxies,
-    /// Each is there if something needs it.
+    /// TLS configs, each built only if some URL uses `https`.
     to_source: Option<Arc<ClientConfig>>,
     to_proxy: Option<Arc<ClientConfig>>,
 }
 
-/// No stream was made, so nothing was sent.
+/// The connection could not be established, so no request was sent.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Undialled(pub(super) String);
@@ -53,7 +53,7 @@ impl Dialler {
         })
     }
 
-    /// The stream, and when the certificate at its other end expires, in seconds since 1970.
+    /// Returns the stream and the expiry of the server's certificate, in Unix seconds.
     pub(super) async fn dial(&self, url: &PeerUrl) -> Result<(Stream, Option<i64>), Undialled> {
         let dialled = async {
             let stream = match self.proxies.of_named(url) {
@@ -69,7 +69,7 @@ impl Dialler {
         };
         match timeout(DIAL_TIMEOUT, dialled).await {
             Ok(dialled) => dialled.map_err(|error| Undialled(words(&error))),
-            Err(_) => Err(Undialled(format!("no connection within {DIAL_TIMEOUT:?}"))),
+            Err(_) => Err(Undialled(format!("connect timed out after {DIAL_TIMEOUT:?}"))),
         }
     }
 
@@ -83,20 +83,21 @@ impl Dialler {
         network::tunnel(stream, proxy, to).await
     }
 
-    /// Why an endpoint that takes connections answers no call, if its first bytes tell. A refused
-    /// certificate shows only then, and the library of HTTP/2 does not pass that on.
+    /// Inspects the first bytes from an endpoint that accepts connections but fails RPCs, and
+    /// returns the likely cause. A rejected client certificate only shows at this point, and the
+    /// HTTP/2 library hides it.
     pub(super) async fn diagnose(&self, url: &PeerUrl) -> Option<String> {
         let (mut stream, _) = self.dial(url).await.ok()?;
-        // What the server has said before it closed the connection can still be read.
+        // Ignore write errors: anything the server sent before closing can still be read.
         let _ = stream.write_all(PREFACE).await;
         let _ = stream.flush().await;
         let mut first = [0; 5];
         let read = timeout(DIAL_TIMEOUT, stream.read_exact(&mut first)).await.ok()?;
         match read {
-            Ok(_) if first == *b"HTTP/" => Some("it speaks HTTP, but not gRPC".to_owned()),
+            Ok(_) if first == *b"HTTP/" => Some("endpoint speaks HTTP, but not gRPC".to_owned()),
             Ok(_) if first[0] == 0 => None,
             Err(error) if url.tls => Some(words(&error)),
-            Ok(_) | Err(_) => Some("it does not speak plain gRPC; try https://".to_owned()),
+            Ok(_) | Err(_) => Some("endpoint does not speak plain gRPC; try https://".to_owned()),
         }
     }
 }
@@ -110,7 +111,7 @@ async fn secure(
     let stream = TlsConnector::from(config.clone()).connect(name, stream).await;
     let stream = stream.map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-            io::Error::other("it closes the connection instead of speaking TLS; try http://")
+            io::Error::other("connection closed during TLS handshake; try http://")
         }
         _ => error,
     })?;

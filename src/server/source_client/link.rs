@@ -1,4 +1,4 @@
-//! One endpoint of a source: calls with the connection's login, and what became of them.
+//! Connection to one source endpoint: authenticated RPCs and classification of their errors.
 
 use std::{
     error::Error as _,
@@ -32,32 +32,32 @@ use base::{
     proto::{Codec, connect, etcdserverpb::AuthenticateRequest},
 };
 
-/// How long a call may take unless its caller says otherwise: etcd gives up after seven seconds.
+/// Default RPC timeout, just above etcd's own request timeout of 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Longer than dialling may take, so that its reason is the one that is told.
+/// Longer than the dial timeout, so that the more specific dial error is reported.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Time between pings on a connection with open calls; etcd allows one in five seconds.
+/// Keepalive interval while RPCs are open. etcd allows one ping every 5 s.
 const PING_PAUSE: Duration = Duration::from_secs(6);
 
-/// Bytes of one call that may be under way: 80 MB a second at a round trip of 200 ms.
+/// Flow control window per stream. Sustains 80 MB/s at a round-trip time of 200 ms.
 const WINDOW_BYTES: u32 = 16 << 20;
 
-/// The most that HTTP/2 allows. h2 closes a connection whose unread small frames, counted at up to
-/// 256 bytes each, exceed half of this; a source sends one for each watch event.
+/// The HTTP/2 maximum. h2 closes a connection if its unread small frames, counted at up to 256
+/// bytes each, exceed half of this window, and the source sends one frame per watch event.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// What etcd says to a caller that has to log in again.
+/// etcd's errors that require the client to authenticate again.
 pub(crate) const LOGGED_OUT: [&str; 3] =
     ["invalid auth token", "user name is empty", "revision of auth store is old"];
 
-/// The user that a leader adds at a source, where the connection's login would stop working.
+/// The user that the leader creates on the source when the configured login would stop working.
 pub(crate) const OWN_USER: &str = "orrery-connection";
 
 const CLOSED: &str = "the connection was closed";
 
-/// Clones share the connection.
+/// A gRPC channel to one endpoint. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Link(Arc<Shared>);
 
@@ -67,7 +67,8 @@ struct Shared {
     channel: Channel,
     dialler: Arc<Dialler>,
     login: Arc<Login>,
-    /// Dropped after a failure: an etcd that was restored would wait for the log index in it.
+    /// Cleared after a failure, because a restored etcd would wait for the log index embedded in
+    /// it.
     token: Mutex<Option<AsciiMetadataValue>>,
     has_failed: AtomicBool,
     is_verified: AtomicBool,
@@ -75,7 +76,7 @@ struct Shared {
     certificate_end: Arc<AtomicI64>,
 }
 
-/// The connection's user.
+/// Credentials for the source.
 pub(super) struct Login {
     request: Option<AuthenticateRequest>,
     fallback: Option<AuthenticateRequest>,
@@ -99,11 +100,11 @@ impl Link {
         dialler: &Arc<Dialler>,
         login: &Arc<Login>,
     ) -> Result<Link, Error> {
-        let invalid = || Error::Invalid(format!("{url:?} is no endpoint like https://host:2379"));
+        let invalid = || Error::Invalid(format!("{url:?} is not a URL like https://host:2379"));
         let parsed =
             url.parse().ok().filter(|it: &PeerUrl| matches!(it.address, Address::Tcp { .. }));
         let url = parsed.ok_or_else(invalid)?;
-        // The scheme is only for the request's own headers: the dialler encrypts.
+        // The scheme only affects request headers; the dialer adds TLS.
         let endpoint = Endpoint::from_shared(format!("http://{}", url.address))
             .map_err(|_| invalid())?
             .http2_keep_alive_interval(PING_PAUSE)
@@ -113,7 +114,7 @@ impl Link {
         Ok(Link::lazy((url, endpoint), dialler, login, usize::MAX))
     }
 
-    /// Dials when it is first used, and `dials` times at most.
+    /// Creates a link that connects on first use and dials at most `dials` times.
     fn lazy(
         (url, endpoint): (PeerUrl, Endpoint),
         dialler: &Arc<Dialler>,
@@ -152,18 +153,18 @@ impl Link {
         &self.0.url
     }
 
-    /// When the certificate expires that the endpoint has shown last, in seconds since 1970.
+    /// Returns the expiry of the endpoint's last presented certificate, in Unix seconds.
     pub(crate) fn certificate_end(&self) -> Option<i64> {
         Some(self.0.certificate_end.load(Ordering::Relaxed)).filter(|end| *end != 0)
     }
 
-    /// `None` if the user may not read.
+    /// Returns `None` if the user lacks read permission.
     pub(super) fn cluster_id(&self) -> Option<u64> {
         self.0.cluster_id.get().copied()
     }
 
     /// # Errors
-    /// A call has failed on it, or it was given up.
+    /// Fails if an RPC on this link has failed or the link was invalidated.
     pub(crate) fn check_usable(&self) -> Result<(), Error> {
         match self.0.has_failed.load(Ordering::Relaxed) {
             true => Err(Error::Unsent(CLOSED.to_owned())),
@@ -171,16 +172,16 @@ impl Link {
         }
     }
 
-    /// Makes the source search for another.
+    /// Marks the link as failed, so that the client selects another.
     pub(crate) fn give_up(&self) {
         self.0.has_failed.store(true, Ordering::Relaxed);
-        // Otherwise a login is under way, which replaces it.
+        // If the lock is held, a login in progress will replace the token.
         if let Ok(mut token) = self.0.token.try_lock() {
             *token = None;
         }
     }
 
-    /// Whether it has been shown to lead to the cluster whose data this one holds.
+    /// Returns whether the link is proven to lead to the cluster whose data is held locally.
     pub(crate) fn is_verified(&self) -> bool {
         self.0.is_verified.load(Ordering::Relaxed)
     }
@@ -189,13 +190,13 @@ impl Link {
         self.0.is_verified.store(true, Ordering::Relaxed);
     }
 
-    /// A new connection to this endpoint if it answers a linearizable read, or why it does not.
+    /// Opens a new connection to this endpoint and tests it with a linearizable read.
     pub(super) async fn probe(&self) -> Result<Link, String> {
         let Shared { url, endpoint, dialler, login, .. } = &*self.0;
         let link = Link::lazy((url.clone(), endpoint.clone()), dialler, login, 1);
         let why = match link.call_within(smallest_key(), PROBE_TIMEOUT).await {
             Err(Error::Lost(why)) => self.0.dialler.diagnose(self.url()).await.unwrap_or(why),
-            // A user that may read little is still told the state of the members.
+            // A user with limited read permission can still query member status.
             Err(error) if !error.says("permission denied") => error.to_string(),
             Err(_) => return Ok(link),
             Ok(answer) => {
@@ -219,7 +220,8 @@ impl Link {
             let token = self.token().await;
             let first = self.send(request.clone(), token.clone()).await;
             let is_logged_out = |error: &Error| LOGGED_OUT.iter().any(|words| error.says(words));
-            // Without a token etcd judges by the certificate. The fallback may lose its rights.
+            // Without a token, etcd authenticates by certificate. The fallback user may lose its
+            // permissions.
             let is_denied = |error: &Error| {
                 error.says("permission denied") || error.says("user name not found")
             };
@@ -231,7 +233,7 @@ impl Link {
                     self.send(request, self.log_in(login, token).await?).await
                 }
                 (Err(error), None) if error.says("user name is empty") => {
-                    let why = "authentication is enabled there; give --source-user";
+                    let why = "source requires authentication; set --source-user";
                     Err(Error::Invalid(why.to_owned()))
                 }
                 _ => first,
@@ -240,7 +242,7 @@ impl Link {
         self.within(limit, called).await
     }
 
-    /// Opens a call with several messages, with the token that the last simple call has left.
+    /// Opens a streaming RPC, using the token from the last unary call.
     pub(super) async fn open<Q, A>(
         &self,
         path: &'static str,
@@ -256,7 +258,7 @@ impl Link {
         answer.map(tonic::Response::into_inner).map_err(|status| self.failed(&status))
     }
 
-    /// Gives the endpoint up if the work takes longer.
+    /// Runs `work` with a timeout, and invalidates the link if it expires.
     pub(super) async fn within<T>(
         &self,
         limit: Duration,
@@ -264,11 +266,12 @@ impl Link {
     ) -> Result<T, Error> {
         timeout(limit, work).await.unwrap_or_else(|_| {
             self.give_up();
-            Err(Error::Lost(format!("no answer within {limit:?}")))
+            Err(Error::Lost(format!("timed out after {limit:?}")))
         })
     }
 
-    /// What a status means. Unless it is an answer to the request itself, the endpoint is given up.
+    /// Converts a status to an error. Invalidates the link unless the source rejected the request
+    /// itself.
     pub(super) fn failed(&self, status: &Status) -> Error {
         let causes = || std::iter::successors(status.source(), |cause| (*cause).source());
         let (code, message) = (status.code(), status.message().to_owned());
@@ -306,7 +309,7 @@ impl Link {
         self.0.token.lock().await.clone()
     }
 
-    /// A token other than the refused one: of all calls that were refused, one logs in.
+    /// Returns a token to replace `rejected`. Of several concurrent callers, only one logs in.
     async fn log_in(
         &self,
         login: &AuthenticateRequest,
@@ -330,7 +333,8 @@ impl Link {
     }
 }
 
-/// A member without a leader is to say so at once, and to end its streams.
+/// Builds a request with `hasleader`, so that a leaderless member fails fast and closes its
+/// streams.
 fn request<T>(message: T, token: Option<AsciiMetadataValue>) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));

@@ -1,4 +1,4 @@
-//! Receiving a source's snapshot.
+//! Snapshot download from the source cluster.
 
 use std::{
     fs::File,
@@ -15,21 +15,21 @@ use super::{Error, Link};
 use crate::storage::{check_room, off_thread};
 use base::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
-/// How long the next chunk may take. An Orrery writes the whole file before the first.
+/// Timeout per chunk. An Orrery source writes the entire file before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Bytes that are written at once.
+/// Size of each disk write.
 const WRITTEN_BYTES: usize = 4 << 20;
 
-/// The SHA-256 that follows the file.
+/// Size of the trailing SHA-256.
 const DIGEST_BYTES: usize = 32;
 
 impl Link {
-    /// The whole snapshot, in a file without a name in a directory. `progress` is told the bytes so
-    /// far.
+    /// Downloads a snapshot into an anonymous file in `dir`. Calls `progress` with the total bytes
+    /// so far.
     ///
     /// # Errors
-    /// The outer one is of the source, the inner one of this member's disk.
+    /// The outer error comes from the source, the inner one from the local disk.
     pub(crate) async fn snapshot(
         &self,
         dir: &Path,
@@ -56,7 +56,7 @@ impl Link {
         }
         match written {
             Ok((_, digest)) if digest.clone().finalize()[..] != pending[..] => {
-                Err(Error::Lost("the snapshot does not match its checksum".to_owned()))
+                Err(Error::Lost("snapshot checksum mismatch".to_owned()))
             }
             written => Ok(written.map(|(file, _)| file)),
         }

@@ -1,5 +1,5 @@
-//! All that a person wants to know of a cluster at one look. What takes long to find out is done in
-//! the background, and only while somebody looks.
+//! Cluster overview for operators. Expensive statistics are collected in the background, and only
+//! on demand.
 
 use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
@@ -22,31 +22,32 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// A survey is made again after this time, and takes no more than a twentieth of all time.
+/// Statistics are refreshed after this time, but collection runs at most 1/20 of the time.
 const SURVEY_AGE: Duration = Duration::from_secs(30);
 const SURVEY_SHARE: u32 = 20;
 
-/// How long the first look waits for the survey: enough for a small store.
+/// Time that the first request waits for statistics; enough for a small store.
 const SURVEY_PATIENCE: Duration = Duration::from_millis(40);
 
-/// The newest revisions in which hot keys are looked for, and their bytes at most.
+/// Limits on the recent revisions scanned for hot keys, by count and by size.
 const RECENT: i64 = 2000;
 const RECENT_BYTES: usize = 4 << 20;
 
 const HOT_KEYS: usize = 8;
 
 pub struct Overview {
-    /// Those that answer.
+    /// The members that responded.
     pub members: Vec<MemberCare>,
     pub revision: i64,
-    /// Keys that were written more than once lately, with how often; and in how many revisions.
+    /// Keys recently written more than once with their write counts, and the number of revisions
+    /// scanned.
     pub hot: (Vec<(Bytes, u64)>, usize),
-    /// `None` while the first one is made.
+    /// `None` until the first collection completes.
     pub survey: Option<Arc<Survey>>,
 }
 
 pub struct Survey {
-    /// The largest first.
+    /// Largest first.
     pub kinds: Vec<KindSum>,
     pub leases: usize,
     pub unix_ms: i64,
@@ -55,15 +56,15 @@ pub struct Survey {
 #[derive(Default)]
 pub(super) struct Surveyor {
     last: watch::Sender<Option<Arc<Survey>>>,
-    /// Locked by the survey that is being made; when the next one is due.
+    /// When the next collection is due. Locked while one is running.
     due: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 impl Care {
-    /// By what this member has applied, so that it needs no quorum.
+    /// Returns an overview from the locally applied state, so it needs no quorum.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// Fails if the store cannot be read.
     pub async fn overview(&self) -> Result<Overview, Error> {
         let view = self.parts().reader.view(Freshness::Any).await?;
         let revision = view.keys().revision().get();
@@ -82,7 +83,7 @@ impl Care {
             let raft = self.parts().raft.clone();
             tokio::spawn(async move {
                 let _wanted = snapshot.while_wanted();
-                // Why a store can't be read is told by whatever needs it more.
+                // Read errors are ignored here; more critical readers report them.
                 tokio::select! {
                     biased;
                     Ok(made) = off_thread(move || survey(&View::new(snapshot)?)) => {

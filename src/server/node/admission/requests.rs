@@ -1,4 +1,4 @@
-//! What each step of admission needs to know about a request.
+//! Per-request inputs to the admission steps.
 
 use crate::{
     auth::Access,
@@ -12,24 +12,24 @@ use base::proto::etcdserverpb::{
     TxnRequest,
 };
 
-/// A request about keys or leases.
+/// A key or lease request.
 pub trait Admissible: Priced {
     /// # Errors
-    /// The caller lacks a permission that the request needs.
+    /// Fails if the caller lacks a required permission.
     fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied>;
 
-    /// For a request whose service checks permissions in a view before it does any work: how fresh
-    /// the permissions must be to deny it.
+    /// Returns the freshness needed to deny the request, if its service checks permissions against
+    /// a view before doing any work.
     fn checked_in_view(&self) -> Option<Freshness> {
         None
     }
 
-    /// Bytes that it takes of the store's quota.
+    /// Returns the bytes that count against the storage quota.
     fn space(&self) -> u64 {
         0
     }
 
-    /// `None` if no storage limit can refuse it.
+    /// Returns the write to check against prefix quotas, or `None` if they cannot reject it.
     fn write(&self) -> Option<Write<'_>> {
         None
     }
@@ -110,7 +110,7 @@ impl Admissible for LeaseRevokeRequest {
     }
 }
 
-/// Renewing a lease keeps its keys, so the caller must be allowed to write them.
+/// A renewal keeps the lease's keys alive, so it requires write permission on them.
 impl Admissible for LeaseKeepAliveRequest {
     fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
         judge.user()?;
@@ -129,8 +129,8 @@ impl Admissible for LeaseTimeToLiveRequest {
     }
 }
 
-/// The caller must be allowed to read all keys that have leases. Checking all of them is as much
-/// work as the list, so the service does that once the request has been admitted.
+/// Requires read permission on all leased keys. The full check costs as much as the listing, so the
+/// service runs it after admission.
 impl Admissible for LeaseLeasesRequest {
     fn authorise(&self, judge: Judge<'_>) -> Result<(), Denied> {
         judge.user()?;

@@ -1,7 +1,8 @@
-//! JSON Web Tokens: signed names, good at every member that has the key.
+//! JSON Web Tokens, which any member with the key can verify.
 //!
-//! Only the framing is ours. A token is checked by the one algorithm that the flag names, whatever
-//! it says of itself. Signatures are AWS-LC's.
+//! Only the framing is implemented here; AWS-LC provides the signatures. The `jsonwebtoken` crate
+//! is not used because its AWS-LC backend lacks ES512. A token is always verified with the
+//! configured algorithm, never one chosen by its header.
 
 mod key;
 
@@ -15,17 +16,17 @@ use serde_json::{Map, Value, json};
 
 use self::key::{Key, Method};
 
-/// Where the keys are, and how tokens are signed.
+/// Key files and signing parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// As `--auth-token` names it: RS256, PS512, ES384, HS256, EdDSA and so on.
+    /// The algorithm as named in `--auth-token`: RS256, PS512, ES384, HS256, EdDSA and so on.
     pub sign_method: String,
     pub public_key: Option<PathBuf>,
     pub private_key: Option<PathBuf>,
     pub ttl: Duration,
 }
 
-/// In etcd's words, where it has any.
+/// JWT configuration errors. Messages match etcd's where it has an equivalent.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("auth: invalid auth options")]
@@ -43,7 +44,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// What is wrong, where etcd's words do not say it.
+    /// Returns details that etcd's message omits.
     pub fn about(&self) -> Option<String> {
         match self {
             Error::UnknownMethod(method) => Some(format!("unknown sign-method {method:?}")),
@@ -55,7 +56,7 @@ impl Error {
     }
 }
 
-/// Checks tokens and, unless it has only a public key, makes them.
+/// Verifies tokens, and signs them if a private key is configured.
 #[derive(Debug)]
 pub struct Jwt {
     method: Method,
@@ -65,13 +66,13 @@ pub struct Jwt {
 
 impl Jwt {
     /// # Errors
-    /// Names what can't be read or does not fit.
+    /// Fails if the method is unsupported, or a key is missing, unreadable or mismatched.
     pub fn load(files: &Files) -> Result<Jwt, Error> {
         let method = Method::named(&files.sign_method)?;
         Ok(Jwt { method, key: Key::load(method, files)?, ttl: files.ttl })
     }
 
-    /// `None` when there is no key to sign with.
+    /// Returns a signed token, or `None` without a private key.
     pub(super) fn sign(&self, user: &str, auth_revision: u64) -> Option<String> {
         let header = json!({ "alg": self.method.name(), "typ": "JWT" });
         let expires = unix_now().saturating_add(self.ttl).as_secs();
@@ -83,7 +84,7 @@ impl Jwt {
         Some(token)
     }
 
-    /// The user and its auth revision, if this token is valid now.
+    /// Returns the user and auth revision if `token` is currently valid.
     pub(super) fn verify(&self, token: &str) -> Option<(String, u64)> {
         self.verify_at(token, unix_now())
     }
@@ -97,7 +98,7 @@ impl Jwt {
         }
         self.key.verify(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?)?;
         let mut claims = decode(claims)?;
-        // A time is a number of seconds; a token without one has no such limit.
+        // Times are in Unix seconds. A missing claim imposes no limit.
         let time = |name| claims.get(name).map(|value| value.as_f64());
         let now = now.as_secs_f64();
         let is_in_time = time("exp").is_none_or(|ends| ends.is_some_and(|ends| now < ends))
@@ -113,14 +114,14 @@ impl Jwt {
     }
 }
 
-/// Other programs may write whole numbers with a fraction of zero.
+/// Parses an integer, which other issuers may encode as a float such as `7.0`.
 fn whole(number: &Value) -> Option<u64> {
     let fraction = || number.as_f64().filter(|number| (0.0..9e15).contains(number));
     number.as_u64().or_else(|| fraction().map(|number| number as u64))
 }
 
 fn unix_now() -> Duration {
-    // A clock before 1970 only lets tokens of other clocks expire later.
+    // A clock before 1970 only delays the expiry of tokens issued elsewhere.
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 

@@ -1,28 +1,28 @@
-//! The settings for tokens and passwords.
+//! Token and password configuration.
 
 use std::{sync::Arc, time::Duration};
 
 use super::Jwt;
 use crate::settings::Settings;
 
-/// What the flags say about credentials.
+/// Authentication options from the flags.
 #[derive(Clone)]
 pub struct Options {
     pub tokens: TokenKind,
-    /// etcd's bcrypt-cost: the hash of a password takes two to the power of this many rounds.
+    /// etcd's `--bcrypt-cost`: the base-2 logarithm of the number of hashing rounds.
     pub bcrypt_cost: u32,
-    /// Whether the name in a client's certificate is that of a user: etcd's client-cert-auth.
+    /// Whether a client certificate's common name identifies a user (`--client-cert-auth`).
     pub by_common_name: bool,
 }
 
-/// What a token is.
+/// The token provider.
 #[derive(Clone)]
 pub enum TokenKind {
     /// No tokens: users authenticate by certificate alone.
     None,
-    /// A secret that all members remember until it has not been used for `ttl`.
+    /// A random secret that each member keeps until it has been unused for `ttl`.
     Simple { ttl: Duration },
-    /// Signed, and valid wherever the key is.
+    /// A signed token, valid on any member that has the key.
     Jwt(Arc<Jwt>),
 }
 
@@ -38,7 +38,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// How long a simple token is remembered.
+    /// Returns the TTL of simple tokens, or zero for other providers.
     pub(crate) fn token_ttl(&self) -> Duration {
         match self.tokens {
             TokenKind::Simple { ttl } => ttl,

@@ -1,7 +1,7 @@
-//! Simple tokens: sixteen random letters, and the index of the log entry that gave the token.
+//! Simple tokens: 16 random letters and the index of the log entry that issued the token.
 //!
-//! Every member that applies that entry keeps the token in memory, and lets it expire by its own
-//! clock. Memory and log hold only a digest of the letters.
+//! Each member that applies the entry keeps the token in memory and expires it by its own clock.
+//! Memory and log hold only a digest of the letters.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -18,16 +18,16 @@ use crate::auth::Change;
 const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 const SECRET_LENGTH: usize = 16;
 
-/// Tokens remembered at one time, some fifty megabytes. No user collects this many, since each
-/// costs a password's hash; beyond them the token that would expire next is forgotten.
+/// Maximum number of live tokens, about 50 MB. Hard to reach, since each costs a password hash. At
+/// the limit, the token closest to expiry is evicted.
 const TOKENS_MAX: usize = 1 << 18;
 
-/// Smallest step by which a token's expiry is put off.
+/// Minimum step by which a token's expiry is extended.
 const RESOLUTION: Duration = Duration::from_secs(1);
 
 type Digest = [u8; 32];
 
-/// What a client shows.
+/// A token presented by a client.
 pub(super) struct Token {
     secret_digest: Digest,
     pub(super) index: u64,
@@ -42,7 +42,7 @@ impl Token {
     }
 }
 
-/// The random part of a new token.
+/// Generates the random part of a token.
 pub(super) fn secret() -> String {
     let mut random = rand::rng();
     let letter = || LETTERS.choose(&mut random).copied().map(char::from);
@@ -54,7 +54,7 @@ pub(super) fn digest(secret: &str) -> Digest {
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The tokens that this member has seen given. Clones share them.
+/// The live tokens on this member. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Tokens {
     ttl: Duration,
@@ -64,7 +64,7 @@ pub(crate) struct Tokens {
 #[derive(Default)]
 struct Known {
     by_name: HashMap<Name, Held>,
-    /// By when they expire.
+    /// Ordered by expiry.
     ends: BTreeSet<(Instant, Name)>,
 }
 
@@ -80,13 +80,13 @@ impl Tokens {
         Tokens { ttl, known: Arc::default() }
     }
 
-    /// Called by the apply thread, in the order of the log.
+    /// Applies an auth change. Called by the apply thread in log order.
     pub(crate) fn applied(&self, change: &Change, now: Instant) {
         let mut known = self.lock();
         match change {
             Change::Enabled | Change::Disabled => *known = Known::default(),
             Change::TokenGiven { user, secret_digest, index } => {
-                // A digest of another length belongs to no token.
+                // A digest of the wrong length cannot match any token.
                 let Ok(digest) = secret_digest.as_ref().try_into() else { return };
                 known.remember((*index, digest), user.clone(), now, now + self.ttl);
             }
@@ -94,7 +94,7 @@ impl Tokens {
         }
     }
 
-    /// The user whose token it is; using it puts off its expiry.
+    /// Returns the token's user and extends its expiry.
     pub(super) fn user(&self, token: &Token, now: Instant) -> Option<String> {
         let mut known = self.lock();
         known.forget_ended(now);
@@ -111,7 +111,7 @@ impl Tokens {
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no code panics while it holds this lock")
+        self.known.lock().expect("lock is not poisoned")
     }
 }
 
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(user(&tokens, "abd.7", at(9)), None);
         assert_eq!(user(&tokens, "abc.7", at(18)), Some("u".to_owned()));
         assert_eq!(user(&tokens, "abc.7", at(28)), None);
-        assert_eq!(user(&tokens, "abc.7", at(18)), None, "it is forgotten");
+        assert_eq!(user(&tokens, "abc.7", at(18)), None, "token was removed");
         assert!(tokens.lock().ends.is_empty());
     }
 

@@ -1,4 +1,4 @@
-//! Shipping the whole state, whenever the log since the last time has outgrown it.
+//! Checkpoint uploads. A checkpoint is due once the log since the last one has outgrown it.
 
 use std::convert::Infallible;
 
@@ -12,10 +12,10 @@ use crate::{
 };
 use base::proto::care::{BackupCheckpoint, BackupPart, Mark};
 
-/// Chunks of a MiB each in a part.
+/// Number of 1 MiB export chunks per part.
 const PART_CHUNKS: usize = 8;
 
-/// Attempts at one part. Then the checkpoint is given up: it keeps old rows of the store alive.
+/// Attempts per part before the checkpoint is abandoned, because its snapshot pins old rows.
 const PART_ATTEMPTS: usize = 8;
 
 impl Shipper<'_> {
@@ -38,21 +38,21 @@ impl Shipper<'_> {
             };
             (counted, inherited) = (self.until(is_due).await, 0);
             let name = self.until_done(Of::Checkpoints, || self.checkpoint()).await;
-            info!(revision = name.revision, bytes = name.bytes, "the backup has a new checkpoint");
+            info!(revision = name.revision, bytes = name.bytes, "uploaded backup checkpoint");
             progress.send_modify(|it| (it.checkpoint, it.wants_checkpoint) = (Some(name), false));
         }
     }
 
     async fn checkpoint(&self) -> Result<Name, Error> {
         let (snapshot, mark) = self.care.marked_snapshot()?;
-        // The log has checksums and goes on being shipped; a state may be wrong without a sign.
+        // The state may be silently corrupt, unlike the checksummed log, whose upload continues.
         self.care.confirm_data(&mark).await.map_err(Error::Lacks)?;
         let (from, membership) = snapshot.position()?.membership.unzip();
         let of = Name::at(&mark, self.term);
         let (parts, bytes) = match self.put_parts(&of, snapshot).await {
             Ok(written) => written,
             Err(error) => {
-                // What stays is deleted with the next checkpoint that is too old.
+                // Any leftovers are pruned with the next expired checkpoint.
                 let _ = self.line.give_up(&of).await;
                 return Err(error);
             }
@@ -72,7 +72,7 @@ impl Shipper<'_> {
         some_attempts(put).await
     }
 
-    /// Their paths, and their bytes.
+    /// Uploads the parts of `snapshot` and returns their paths and total size.
     async fn put_parts(&self, of: &Name, snapshot: Snapshot) -> Result<(Vec<String>, u64), Error> {
         let (sender, mut read) = mpsc::channel(1);
         spawn_off_thread(async move {

@@ -1,4 +1,4 @@
-//! Shipping the log: a piece for each tick, or for several if the target is behind.
+//! Log uploads: one chunk per tick, or per several ticks if the store is slow.
 
 use std::convert::Infallible;
 
@@ -16,40 +16,41 @@ use base::{
     proto::care::{BackupEntry, BackupPiece, Mark},
 };
 
-/// Bytes of commands in a piece, at most.
+/// Maximum size of the commands in a chunk.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// As many as one answer of an object store lists.
+/// Matches the page size of an object store listing.
 const PIECES_IN_FOLDER: usize = 1000;
 
-/// What a piece costs a restore at least, in bytes: it takes a request of its own.
+/// Minimum restore cost of a chunk in bytes, which accounts for its request.
 const PIECE_COST_MIN: u64 = 16 << 10;
 
-/// What a piece of so many bytes costs a restore.
+/// Returns the restore cost of a chunk of this size.
 pub(super) fn cost(bytes: u64) -> u64 {
     bytes.max(PIECE_COST_MIN)
 }
 
-/// How far a folder has been filled.
+/// Upload position within a directory.
 #[derive(Clone, Copy)]
 struct Cursor {
     end: Mark,
     pieces: usize,
-    /// What had been applied at the last tick, and when the next one is due.
+    /// The applied state at the last tick. The next tick is at `due`.
     applied: Mark,
     due: Instant,
 }
 
-/// Consecutive entries that were read from the log.
+/// Consecutive entries read from the log.
 struct Batch {
     entries: Vec<BackupEntry>,
     end: Mark,
-    /// It is the one entry at which the time goes back, or has become or ceased to be confirmed.
+    /// The batch is a single entry at which time goes backwards, or the clock becomes confirmed or
+    /// unconfirmed.
     is_clock_change: bool,
 }
 
 impl Shipper<'_> {
-    /// Ships all entries after `end`, and fails only if the log no longer has them.
+    /// Uploads all entries after `end`. Fails only if they are no longer in the log.
     pub(super) async fn ship_pieces(&self, mut end: Mark) -> Result<Infallible, Error> {
         loop {
             let folder = Name::at(&end, self.term);
@@ -69,7 +70,7 @@ impl Shipper<'_> {
         }
     }
 
-    /// Each attempt has a name of its own.
+    /// Uploads a chunk, using a fresh name for each attempt.
     async fn put(&self, folder: Name, name: Name, piece: BackupPiece) {
         let attempt = || async {
             let again = name.with((name.first, name.last), name.bytes);
@@ -78,8 +79,9 @@ impl Shipper<'_> {
         self.until_done(Of::Pieces, attempt).await;
     }
 
-    /// Waits for more entries. Returns a piece, its name and where it ends, unless the folder is
-    /// complete. A change of the clock gets its own folder, by which readers find it.
+    /// Waits for more entries and returns the next chunk with its name and end mark, or `None` if
+    /// the directory is complete. A clock change gets its own directory so that readers can find
+    /// it.
     async fn cut(
         &self,
         mut cursor: Cursor,
@@ -120,13 +122,13 @@ impl Shipper<'_> {
     }
 }
 
-/// One entry after a mark at least, and none beyond `last`.
+/// Reads at least one entry after `after`, and none beyond `last`.
 fn read(log: &Meter, after: Mark, last: u64) -> Result<Batch, Error> {
     let entries = log.entries(after.index + 1..last + 1, PIECE_BYTES);
-    let entries = entries.map_err(|error| Error::Lacks(format!("the log: {error}")))?;
+    let entries = entries.map_err(|error| Error::Lacks(format!("cannot read log: {error}")))?;
     if entries.first().is_none_or(|first| first.id.index != after.index + 1) {
         let revision = after.revision;
-        return Err(Error::Lacks(format!("the log after revision {revision} could not be kept")));
+        return Err(Error::Lacks(format!("the log after revision {revision} was purged")));
     }
     let mut batch = Batch { entries: Vec::new(), end: after, is_clock_change: false };
     for entry in &entries {

@@ -1,4 +1,4 @@
-//! Keeping the entries that the backup still lacks, at every member that may come to lead.
+//! Retention of log entries that are not yet backed up, on every member that could become leader.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use base::{
     types::LogId,
 };
 
-/// Time between two questions to the leader.
+/// Interval between polls of the leader's backup progress.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bytes of log that are kept for the backup, and the part of the disk's free space, at most.
+/// The retained log is limited to this size, and to the free disk space over `FREE_SPACE_DIVISOR`.
 const KEPT_BYTES_MAX: u64 = 512 << 20;
 const FREE_SHARE: u64 = 4;
 
 impl Care {
-    /// Runs until Raft has ended.
+    /// Advances the log retention point until Raft stops.
     pub(super) async fn keep_log(&self) {
         let (parts, mut kept) = (self.parts(), LogId { term: 0, node: 0, index: 0 });
         while !parts.raft.is_stopped() {
@@ -34,7 +34,7 @@ impl Care {
                 None => self.leader_status().await.and_then(|leader| leader.backup?.shipped),
                 own => own,
             };
-            // The mark of a checkpoint has no term, and may be ahead of the log.
+            // A checkpoint's mark has no term and may be ahead of the log.
             kept = shipped.filter(|mark| mark.term != 0).map_or(kept, |mark| mark.id());
         }
     }

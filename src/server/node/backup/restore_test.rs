@@ -1,5 +1,5 @@
-//! Making sure that the backup is of use: other members can read it, and a restore gives what this
-//! member has. Nothing old is deleted before that has been shown.
+//! Restore tests: verify that other members can read the backup and that a restore reproduces the
+//! local state. Old objects are pruned only after a test passes.
 
 use std::{convert::Infallible, fs, time::Duration};
 
@@ -15,13 +15,13 @@ use crate::{
 };
 use base::proto::{care::care_asked::Question, mark::now_ms};
 
-/// Time between two looks, unless trials are to be more frequent, and how long a member may take.
+/// Interval between access checks, unless restore tests are more frequent. Also the RPC timeout.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// A line has its first trial at this age, and one that has failed is repeated after this time.
+/// Delay before a timeline's first restore test, and before a failed test is repeated.
 const SOON: Duration = Duration::from_secs(600);
 
-/// Free bytes that a trial leaves on the disk, by what it reads.
+/// Free space to leave beyond the estimated size of a restore test.
 const ROOM_BYTES: u64 = 1 << 30;
 
 const DAY_MS: u64 = 86_400_000;
@@ -37,7 +37,7 @@ impl Shipper<'_> {
                 Some(trial) => (trial.unix_ms, interval),
                 None => (self.line.begun_ms, interval.min(SOON)),
             };
-            // A clock that was ahead must not put it off.
+            // `abs_diff`, so that a timestamp from a fast clock cannot postpone the test.
             let is_due = u128::from(now_ms().abs_diff(since_ms)) >= pause.as_millis();
             if is_due && failed.is_none_or(|at| at.elapsed() >= interval.min(SOON)) {
                 failed = (!self.try_and_prune().await).then(Instant::now);
@@ -46,7 +46,7 @@ impl Shipper<'_> {
         }
     }
 
-    /// Checks the objects, and has every member that may lead read the last checkpoint.
+    /// Checks that the objects exist and that every potential leader can read the last checkpoint.
     async fn look(&self, checkpoint: &Name) {
         let (care, mut unfit) = (self.care, Vec::new());
         if care.check_objects().await.is_err() {
@@ -59,25 +59,25 @@ impl Shipper<'_> {
             match answer {
                 Ok(_) | Err(Unanswered::Silent) => {}
                 Err(_) if id == care.parts().raft.id() || members.role(id) != Role::Voter => {}
-                Err(why) => unfit.push(format!("{} cannot go on with it: {why}", care.name_of(id))),
+                Err(why) => unfit.push(format!("{} cannot continue backup: {why}", care.name_of(id))),
             }
         }
         care.0.backup.send_modify(|progress| {
             for why in unfit.iter().filter(|why| !progress.unfit.contains(why)) {
-                error!(why, "the backup depends on who leads");
+                error!(why, "backup could stop after a leader change");
             }
             progress.unfit = unfit;
         });
     }
 
-    /// Whether the trial has succeeded.
+    /// Runs a restore test and prunes if it passes. Returns whether it passed.
     async fn try_and_prune(&self) -> bool {
         let progress = &self.care.0.backup;
         let (trial, checkpoint) = match self.trial().await {
             Ok(tried) => tried,
             Err(error) => {
-                error!(%error, "a trial restore of the backup has failed");
-                // A new checkpoint needs nothing of what is there.
+                error!(%error, "backup restore test failed");
+                // A new checkpoint does not depend on any existing object.
                 let is_spoilt = !matches!(error, Error::Unreachable(_) | Error::Setting(_));
                 progress.send_modify(|it| {
                     it.wants_checkpoint |= is_spoilt;
@@ -86,7 +86,7 @@ impl Shipper<'_> {
                 return false;
             }
         };
-        info!(revision = trial.revision, "a trial restore of the backup has the same hash");
+        info!(revision = trial.revision, "backup restore test passed");
         progress.send_modify(|it| (it.trial, it.trial_trouble) = (Some(trial), String::new()));
         let kept_ms = self.care.parts().settings.backup_retention_days.saturating_mul(DAY_MS);
         let tidied = async {
@@ -105,13 +105,14 @@ impl Shipper<'_> {
         true
     }
 
-    /// Restores what this member has now. Returns a name for that, and the checkpoint that it took.
+    /// Restores the current state and compares hashes. Returns the names of that state and of the
+    /// checkpoint used.
     async fn trial(&self) -> Result<(Name, Name), Error> {
         let (snapshot, mark) = self.care.marked_snapshot()?;
         let expected = hash(snapshot).await?;
         self.until(|now| now.shipped.filter(|it| it.index >= mark.index)).await;
         let plan = Plan::within(&self.line, Goal::Index(mark.index), u64::MAX).await?;
-        let plan = plan.ok_or_else(|| Error::Lacks("it has no checkpoint".to_owned()))?;
+        let plan = plan.ok_or_else(|| Error::Lacks("no usable checkpoint".to_owned()))?;
         let dir = self.room(plan.bytes())?;
         let path = dir.path().to_owned();
         let storage = off_thread(move || Storage::open(Place::Directory(&path))).await?;
@@ -125,19 +126,19 @@ impl Shipper<'_> {
         match found? == expected {
             true => Ok((Name::at(&mark, self.term), plan.checkpoint)),
             false => Err(Error::Lacks(format!(
-                "it differs from the leader's data at revision {}",
+                "restored state differs from the leader's data at revision {}",
                 mark.revision
             ))),
         }
     }
 
-    /// A directory for a store that is made of so many bytes.
+    /// Creates a scratch directory with enough free space to restore `bytes` of backup.
     fn room(&self, bytes: u64) -> Result<tempfile::TempDir, Error> {
         let lacking =
-            |why: &dyn std::fmt::Display| Error::Setting(format!("no room for it: {why}"));
+            |why: &dyn std::fmt::Display| Error::Setting(format!("no scratch space: {why}"));
         let scratch = self.care.parts().options.scratch.as_ref();
         let dir = scratch.ok_or_else(|| lacking(&"there is no directory"))?.join("trial");
-        // What a process has left that was killed.
+        // Remove leftovers from a killed process.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).map_err(|error| lacking(&error))?;
         let (free, needed) = (free_bytes(&dir).unwrap_or(u64::MAX), bytes * 2 + ROOM_BYTES);

@@ -1,4 +1,4 @@
-//! What the leader reports of its backup.
+//! Backup status and metrics reported by the leader.
 
 use std::time::Duration;
 
@@ -13,17 +13,18 @@ use base::{
     telemetry::METERS,
 };
 
-/// How long listing the objects of the newest state may take.
+/// Timeout for listing the objects of the latest state.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Ticks for which the age of unshipped entries is kept; later ones count as old as the last.
+/// Number of ticks for which the age of pending entries is tracked. Later entries share the last
+/// tick's age.
 const PENDING_MAX: usize = 4096;
 
 const DRIFTS: &str = "the leader's clock differs from the other members', so its writes can be \
                       restored only by revision";
 
 impl Care {
-    /// Notes since when entries are waiting, and sets the metrics. Runs until Raft has ended.
+    /// Tracks the age of pending entries and updates the metrics until Raft stops.
     pub(super) async fn keep_metering(&self) {
         let raft = &self.parts().raft;
         while !raft.is_stopped() {
@@ -46,7 +47,7 @@ impl Care {
         }
     }
 
-    /// `None` unless this member ships a backup.
+    /// Returns `None` unless this member is uploading the backup.
     pub(crate) fn backup_status(&self) -> Option<BackupStatus> {
         let progress = self.0.backup.borrow();
         let led_since = progress.led_since?;
@@ -74,7 +75,7 @@ impl Care {
         })
     }
 
-    /// The same, after asking the target unless it is known to fail.
+    /// Like `backup_status`, but also checks the store, unless log uploads are already failing.
     pub(crate) async fn checked_backup_status(&self) -> Option<BackupStatus> {
         let before = BackupStatus { is_checked: true, ..self.backup_status()? };
         if !self.0.backup.borrow().troubles[Of::Pieces as usize].is_empty() {
@@ -88,12 +89,12 @@ impl Care {
             }
             Ok(Err(panic)) => BackupStatus { trouble: panic.to_string(), ..before },
             Err(_) => {
-                BackupStatus { trouble: "the target could not be checked in time".into(), ..before }
+                BackupStatus { trouble: "timed out checking the backup store".into(), ..before }
             }
         })
     }
 
-    /// Checks that the objects of the newest state are there, and has a new line begun if not.
+    /// Checks that the objects of the latest state exist, and triggers a new timeline if not.
     pub(super) async fn check_objects(&self) -> Result<(), backup::Error> {
         fail::fail_point!("backup-unchecked", |_| Ok(()));
         let current = || {
@@ -102,10 +103,10 @@ impl Care {
         };
         while let Some((line, checkpoint, last)) = current() {
             match line.check(&checkpoint, last).await {
-                // It may have been pruned for the next one.
+                // The checkpoint may have been pruned in favour of a newer one.
                 Err(_) if current().is_some_and(|(_, now, _)| now != checkpoint) => {}
                 Err(error) if error.is_loss() => {
-                    warn!(%error, "the last checkpoint of the backup is gone or damaged");
+                    warn!(%error, "last backup checkpoint is missing or corrupt");
                     self.0.backup.send_modify(|progress| progress.loss = Some(error.clone()));
                     return Err(error);
                 }
@@ -115,16 +116,16 @@ impl Care {
         Ok(())
     }
 
-    /// Reads a checkpoint that the leader has written.
+    /// Verifies that this member can read a checkpoint written by the leader.
     pub(crate) async fn read_backup(&self, name: &str) -> Result<(), Error> {
         let why = match &self.parts().options.backup {
-            None => "it has no --backup-to".to_owned(),
+            None => "member has no --backup-to".to_owned(),
             Some(target) => match target.get::<BackupCheckpoint>(name).await {
                 Ok(_) => return Ok(()),
                 Err(backup::Error::Missing(_)) => {
                     format!("its {} is not the leader's; all members must share it", target.url())
                 }
-                Err(backup::Error::OtherKey(_)) => "it has another key".to_owned(),
+                Err(backup::Error::OtherKey(_)) => "member has another key".to_owned(),
                 Err(error) => error.to_string(),
             },
         };

@@ -1,4 +1,5 @@
-//! Which line a leader adds to. It touches only those of its own history.
+//! Selection of the timeline that a leader appends to. A leader only modifies timelines of its own
+//! history.
 
 use tracing::warn;
 
@@ -14,28 +15,29 @@ use base::proto::{
     command::{MemberPublish, command::Operation},
 };
 
-/// How this member's log is related to the end of a line.
+/// Relation of the local log to the end of a timeline.
 enum Relation {
     Continues,
-    /// It no longer has the entries that follow.
+    /// The entries after the timeline's end have been purged.
     Purged,
-    /// The line has an entry that this cluster has never committed.
+    /// The timeline has an entry that this cluster never committed.
     Conflicts,
 }
 
 impl Care {
-    /// The newest line with its end if the log continues it, or else a new one.
+    /// Returns the latest timeline and its end if the log continues it, or else starts a new
+    /// timeline.
     pub(super) async fn open_line(&self, target: &Target) -> Result<(Line, End), Error> {
         let parts = self.parts();
         let (mut members, own) = (parts.members.clone(), parts.identity.member);
-        // If the member stops instead, the next call fails.
+        // If the member stops during the wait, the next call fails.
         drop(members.wait_for(|members| members.knows(own, parts.incarnation)).await);
         self.apply_committed().await?;
         let (mut identity, newest) = self.own_lines(target).await?;
         let (mut uptime_ms, earliest_ms) = (0, newest.as_ref().map_or(0, |it| it.begun_ms + 1));
         if let Some(line) = newest {
             let end = match line.end().await {
-                // An earlier attempt has got no further than its first object.
+                // An earlier attempt wrote only the history record.
                 Ok(None) if self.0.backup.borrow().loss.is_none() && line.is_empty().await? => {
                     return Ok((
                         line,
@@ -44,7 +46,7 @@ impl Care {
                 }
                 Err(error @ Error::Unreachable(_)) => return Err(error),
                 end => {
-                    end.inspect_err(|error| warn!(%error, "the backup begins anew")).ok().flatten()
+                    end.inspect_err(|error| warn!(%error, "starting new backup timeline")).ok().flatten()
                 }
             };
             if let Some(end) = end {
@@ -66,8 +68,8 @@ impl Care {
         Ok((line, End { mark, entry: None, uptime_ms }))
     }
 
-    /// The identity that this history has in the backup, and its newest line. Records the identity
-    /// in those of its lines that lack it.
+    /// Returns this history's identity in the backup and its latest timeline. Adds the history
+    /// record to any of its timelines that lack one.
     async fn own_lines(
         &self,
         target: &Target,
@@ -89,7 +91,7 @@ impl Care {
     }
 
     async fn relation(&self, end: &End) -> Result<Relation, Error> {
-        // A successor may have shipped more than this member knew of.
+        // A later leader may have uploaded entries that this member has not applied yet.
         self.apply_committed().await?;
         let (log, id, applied) =
             (self.parts().raft.log(), end.mark.id(), self.marked_snapshot()?.1);
@@ -107,7 +109,8 @@ impl Care {
         })
     }
 
-    /// Begins a new history, so that the writes that only the backup has are not taken for ours.
+    /// Starts a new history, so that writes found only in the backup are not attributed to this
+    /// cluster.
     async fn branch(&self, from: &Line) -> Result<HistoryIdentity, Error> {
         let (parts, parent) = (self.parts(), from.history.unwrap_or_default());
         let (id, origin) = (rand::random(), Origin::DiskCopy.into());
@@ -126,7 +129,7 @@ impl Care {
         warn!(
             history = history.name(),
             parent = parent.name(),
-            "the backup has entries that this cluster lacks; beginning a new history beside them"
+            "backup has entries that this cluster lacks; starting a new history"
         );
         Ok(history)
     }

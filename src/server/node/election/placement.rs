@@ -1,9 +1,9 @@
-//! Where the leader is: brings leadership to the region that the account wants it in, by openraft's
-//! transfer of leadership, and lets only members that may lead stand for election.
+//! Leader placement: transfers leadership to the region that the region policy prefers, and lets
+//! only eligible members campaign.
 //!
-//! A transfer loses nothing. Commands that are not yet in the old leader's log wait and are
-//! proposed to the next one; those in its log get there, since the next one campaigns only once it
-//! has the whole log. It takes three one-way trips to the nearest quorum.
+//! A transfer loses no commands. Those not yet in the old leader's log wait and are proposed to the
+//! new leader. Those in its log carry over, because the new leader campaigns only once it has the
+//! whole log. A transfer takes 3 one-way trips to the nearest quorum.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,10 +28,10 @@ use base::{
     types::MemberId,
 };
 
-/// How often the leader checks whether another member should lead.
+/// Interval between checks of leader placement.
 const TURN: Duration = Duration::from_millis(200);
 
-/// Clones share everything.
+/// Enforces leader placement. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Placement(Arc<Shared>);
 
@@ -40,14 +40,14 @@ struct Shared {
     labels: Labels,
     members: watch::Receiver<Arc<Members>>,
     account: watch::Receiver<Option<Arc<Account>>>,
-    /// Time for a member to take over, besides two election timeouts.
+    /// Timeout for a leadership transfer, in addition to 2 election timeouts.
     timeout: Duration,
-    /// Held while leadership is moved, or has to stay where it is.
+    /// Held during a leadership transfer, or to prevent one.
     still: Mutex<()>,
 }
 
 impl Placement {
-    /// Called before Raft runs, so that a member that may not lead never stands for election.
+    /// Must be called before Raft runs, so that an ineligible member never campaigns.
     pub(crate) fn new(
         options: &Options,
         raft: &Raft,
@@ -66,12 +66,13 @@ impl Placement {
         placement
     }
 
-    /// The work that goes on besides requests.
+    /// Runs the background loops.
     pub(crate) async fn keep(self, proposer: Proposer) {
         tokio::join!(self.follow(), self.run(proposer), self.see_to_a_leader());
     }
 
-    /// Runs next to the other work, which waits for a member that was told to take over.
+    /// Retries stalled transfers, and campaigns as a last resort. Separate from the placement loop,
+    /// which blocks during a transfer.
     async fn see_to_a_leader(&self) {
         while !self.0.raft.is_stopped() {
             tokio::time::sleep(TURN).await;
@@ -80,8 +81,8 @@ impl Placement {
         }
     }
 
-    /// While this member leads: hands over to a member of this region, unless it is there itself.
-    /// `None` when it does not lead.
+    /// Transfers leadership to `region` unless it is already there. Returns `None` if this member
+    /// is not the leader.
     pub(crate) async fn lead_from(&self, region: &str) -> Option<RegionLeadReply> {
         let followers = self.0.raft.leads().then(|| self.0.raft.followers()).flatten()?;
         let stays = self.0.labels.region == region && !self.is_witness();
@@ -100,7 +101,7 @@ impl Placement {
         Some(RegionLeadReply { outcome: outcome.into() })
     }
 
-    /// The other members as this leader sees them; `None` when this member does not lead.
+    /// Returns the status of each follower, or `None` if this member is not the leader.
     pub(crate) fn members_seen(&self) -> Option<Vec<MemberSeen>> {
         let followers = self.0.raft.leads().then(|| self.0.raft.followers()).flatten()?;
         let seen = followers.into_iter().map(|(id, follower)| MemberSeen {
@@ -111,13 +112,13 @@ impl Placement {
         Some(seen.collect())
     }
 
-    /// Index of the newest entry that every voter with keys has; `None` when this member does not
-    /// lead.
+    /// Returns the highest index that all data-bearing voters have, or `None` if this member is not
+    /// the leader.
     pub(crate) fn log_shared(&self) -> Option<u64> {
         let members = self.0.members.borrow().clone();
         let voters = self.0.raft.voters();
-        // A founder votes before it has told the others that it has started. A member that was
-        // added and has never started does not vote, and needs no log.
+        // An initial member votes before it has published its start. An added member that has never
+        // started does not vote and needs no log.
         let counts = members
             .rows
             .iter()
@@ -126,37 +127,38 @@ impl Placement {
         self.0.raft.shared_by(ids.filter(|id| members.is_voter_with_keys(*id)))
     }
 
-    /// This member holds no keys, and leads only until another one can.
+    /// Returns whether this member is a witness, which holds no keys and leads only temporarily.
     pub(crate) fn is_witness(&self) -> bool {
         self.0.labels.role() == Role::Witness
     }
 
-    /// Stands for election even if it may not by itself; returns whether this member leads then.
+    /// Campaigns even if this member would not do so automatically. Returns whether it became
+    /// leader.
     pub(crate) async fn campaign(&self) -> bool {
-        info!("told to stand for election");
+        info!("campaigning on request");
         self.0.raft.campaign().await
     }
 
-    /// As long as this is held, no member is told to take over.
+    /// Blocks leadership transfers while the guard is held.
     pub(crate) async fn hold_still(&self) -> MutexGuard<'_, ()> {
         self.0.still.lock().await
     }
 
-    /// Has another voter lead instead of this member. Whether one does now.
+    /// Transfers leadership to another voter and returns whether it succeeded.
     pub(crate) async fn step_aside(&self) -> bool {
         let _moving = self.hold_still().await;
         jobs::hand_over(&self.0.raft, self.successor(), self.timeout()).await
     }
 
-    /// The member that a stopping leader hands over to: where the account wants it, if possible.
+    /// Returns the transferee for a stopping leader, following the region policy if possible.
     pub(crate) fn successor(&self) -> Option<MemberId> {
         let (account, followers) = (self.account()?, self.0.raft.followers()?);
         let members = self.0.members.borrow().clone();
         region::successor(&account, &self.see(&members, &followers), self.0.raft.id())
     }
 
-    /// Lets this member stand for election if it holds keys and its region may lead. In any case it
-    /// votes, and takes over when a leader tells it to.
+    /// Enables campaigning if this member holds keys and its region may lead. Either way the member
+    /// votes and accepts leadership transfers.
     fn settle(&self) {
         let members = self.0.members.borrow().clone();
         let ids = || members.rows.iter().map(|row| MemberId(row.member.id));
@@ -171,12 +173,12 @@ impl Placement {
         let may = !self.is_witness() && self.account().is_none_or(is_let);
         if may != self.0.raft.may_campaign() {
             let region = &self.0.labels.region;
-            info!(region, may, "whether this member stands for election by itself has changed");
+            info!(region, may, "campaign eligibility changed");
             self.0.raft.let_campaign(may);
         }
     }
 
-    /// Keeps that up to date.
+    /// Updates eligibility whenever the membership or region policy changes.
     async fn follow(&self) {
         let (mut members, mut account) = (self.0.members.clone(), self.0.account.clone());
         loop {
@@ -191,7 +193,7 @@ impl Placement {
         }
     }
 
-    /// While this member leads: does what the account demands.
+    /// Enforces the region policy while this member is the leader.
     async fn run(&self, proposer: Proposer) {
         if self.is_witness() {
             return;
@@ -236,18 +238,18 @@ impl Placement {
         }
     }
 
-    /// Hands leadership to that member. Whether it leads now.
+    /// Transfers leadership to `to` and returns whether it succeeded.
     async fn move_to(&self, to: MemberId, region: &str) -> bool {
         let Ok(_moving) = timeout(self.timeout(), self.hold_still()).await else { return false };
-        // Leadership may have moved meanwhile.
+        // Leadership may have moved while waiting for the lock.
         if !self.0.raft.leads() {
             return false;
         }
         let begun = Instant::now();
         match self.0.raft.transfer_leader(to, self.timeout()).await {
-            Ok(()) => info!(%to, region, took = ?begun.elapsed(), "handed leadership to a region"),
+            Ok(()) => info!(%to, region, took = ?begun.elapsed(), "transferred leader to region"),
             Err(error) => {
-                warn!(%to, region, %error, "could not hand leadership to a region");
+                warn!(%to, region, %error, "failed to transfer leader to region");
                 return false;
             }
         }
@@ -262,7 +264,7 @@ impl Placement {
         self.0.account.borrow().clone()
     }
 
-    /// The members of the list as this leader sees them now.
+    /// Returns the leader's current view of each listed member.
     fn see<'a>(
         &self,
         members: &'a Members,
@@ -286,24 +288,24 @@ impl Placement {
     }
 }
 
-/// Whether this region has taken the place of the write region.
+/// Fails the write region over to `region`, and returns whether it succeeded.
 async fn become_write_region(region: &str, account: &Account, proposer: &Proposer) -> bool {
     let lost = account.write_region();
     let Ok(after) = account.with_write_region(region) else { return false };
     let set = AccountSet { account: Some(after.to_wire()) };
     match proposer.command(Operation::AccountSet(set)).await {
         Ok(_) => {
-            warn!(region, lost, "the write region is lost: this one takes its place");
+            warn!(region, lost, "write region is lost; failed over to this region");
             true
         }
         Err(error) => {
-            warn!(%error, region, lost, "could not take the place of the lost write region");
+            warn!(%error, region, lost, "failed to take over from lost write region");
             false
         }
     }
 }
 
-/// Whether each follower is fit to lead, and since when.
+/// Tracks whether each follower is fit to lead, and since when.
 #[derive(Default)]
 struct Sightings(BTreeMap<MemberId, (bool, Instant)>);
 
@@ -325,7 +327,7 @@ impl Sightings {
         member.fitness = if *is_fit { Fitness::Fit(time) } else { Fitness::Unfit(time) };
     }
 
-    /// A member that failed to take over has to prove itself again.
+    /// Resets a member's healthy time after a failed transfer.
     fn forget(&mut self, id: MemberId) {
         self.0.remove(&id);
     }

@@ -1,11 +1,11 @@
-//! How long members wait for a leader: every member measures, the leader decides, and the members
-//! adopt its decision one after the other, the leader last.
+//! Automatic tuning of the election timeout. Every member measures round trips, the leader picks a
+//! timing, and members adopt it one by one, the leader last.
 //!
-//! A member that adopts another timing starts Raft anew and is away for some milliseconds, and it
-//! has no leader's lease to refuse votes by until it hears from the leader again. So while there is
-//! a leader only one member does so at a time. The leader hands over first, and the next one has it
-//! follow. Longer values only make followers more patient than they need be; shorter ones come in
-//! steps, so that the old leader's heartbeats come often enough for them.
+//! Adopting a timing restarts Raft. The member is unavailable for a few milliseconds, and has no
+//! leader lease with which to reject votes until it hears from the leader again. While there is a
+//! leader, only one member therefore restarts at a time, and the leader first transfers leadership.
+//! Longer timeouts are always safe; shorter ones are introduced in steps, so that the old leader's
+//! heartbeats remain frequent enough.
 
 use std::{
     collections::BTreeMap,
@@ -38,34 +38,34 @@ use base::{
     types::{MemberId, Timing},
 };
 
-/// How often the leader asks the others, and every member checks whether there is a leader.
+/// Interval at which the leader polls members, and each member checks for a leader.
 const TURN: Duration = Duration::from_secs(1);
 
-/// How long a member may take to answer.
+/// Timeout for a member to report its timing.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a member may take to adopt another timing: it waits for its disk.
+/// Timeout for a member to adopt a timing, which involves a disk sync.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a leader that could not hand over waits to try again: each attempt holds up writes.
+/// Delay before a failed leadership transfer is retried, since each attempt pauses writes.
 const HAND_OVER_RETRY: Duration = Duration::from_secs(30);
 
-/// Election timeouts without a leader after which a member looks for the reason in its timing.
+/// Election timeouts without a leader after which a member suspects that its timeout is too short.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
-/// The timing that is set for a member.
+/// A member's configured timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimingRules {
-    /// None: what is measured counts.
+    /// Derived from measured round trips.
     Measured,
-    /// This for all members; the longest that any member wants counts.
+    /// Requested for the whole cluster. The longest request wins.
     Wanted(Timing),
-    /// This for this member, whatever the others use.
+    /// Fixed for this member, regardless of the others.
     Fixed(Timing),
 }
 
 impl TimingRules {
-    /// What a member begins with.
+    /// Returns the timing to start with.
     pub(crate) fn first(self, agreed: Option<Agreed>) -> Timing {
         match (self, agreed) {
             (TimingRules::Fixed(timing), _) => timing,
@@ -83,7 +83,7 @@ impl TimingRules {
     }
 }
 
-/// What a member says of its timing.
+/// A member's reported timing and measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Word {
     in_force: Timing,
@@ -108,13 +108,13 @@ impl Word {
         })
     }
 
-    /// Whether it should use the agreed timing and does not.
+    /// Returns whether the member has yet to adopt the agreed timing.
     fn is_behind(&self, agreed: Agreed) -> bool {
         !self.is_fixed && self.in_force != agreed.timing
     }
 }
 
-/// Clones share everything.
+/// Tunes the election timeout and heartbeat interval. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Timekeeper {
     raft: Raft,
@@ -124,12 +124,12 @@ pub(crate) struct Timekeeper {
     longest_us: Arc<AtomicU64>,
 }
 
-/// What a leader remembers from one turn to the next.
+/// Leader state carried between ticks.
 #[derive(Default)]
 struct Memory {
-    /// The shorter timing that would do, and since when.
+    /// A shorter timing that would suffice, and since when.
     shorter: Option<(Timing, Instant)>,
-    /// When it last failed to hand over.
+    /// Time of the last failed leadership transfer.
     refused: Option<Instant>,
 }
 
@@ -150,7 +150,7 @@ impl Timekeeper {
         }
     }
 
-    /// Answers a leader, after doing what it asks for.
+    /// Adopts the agreed timing if requested, and reports this member's timing to the leader.
     pub(crate) async fn answer(&self, asked: TimingAsked) -> TimingReply {
         let agreed = self.agreed().filter(|agreed| agreed.version == asked.adopt_version);
         if let Some(agreed) = agreed {
@@ -168,18 +168,18 @@ impl Timekeeper {
         matches!(self.rules, TimingRules::Fixed(_))
     }
 
-    /// The timing that this member uses.
+    /// Returns this member's active timing.
     pub(crate) fn in_force(&self) -> peer::Timing {
         wire_timing(self.raft.timing())
     }
 
-    /// While this member leads: the round trip between the two voters that are farthest apart, in
-    /// microseconds; 0 when it is not known.
+    /// Returns the longest round trip between two voters in microseconds, or 0 if unknown. Valid
+    /// only on the leader.
     pub(crate) fn longest_us(&self) -> u64 {
         self.longest_us.load(Ordering::Relaxed)
     }
 
-    /// Whether this member uses the timing now.
+    /// Switches to `timing` and returns whether it is now active.
     async fn adopt(&self, timing: Timing) -> bool {
         let before = self.raft.timing();
         if before == timing || self.is_fixed() {
@@ -193,21 +193,20 @@ impl Timekeeper {
             info!(
                 heartbeat_interval = ?heartbeat, election_timeout = ?election,
                 before = ?before.election, took = ?begun.elapsed(),
-                "changed the timing of elections"
+                "changed election timing"
             );
         }
         is_in_force
     }
 
-    /// Suspects a leader that is silent for longer than usual, unless this member was told how long
-    /// to wait.
+    /// Runs the adaptive failure detector, unless this member's timing is fixed.
     pub(crate) async fn suspect(self) {
         if !self.is_fixed() {
             self.raft.watch_silence().await;
         }
     }
 
-    /// The work that goes on besides requests.
+    /// Runs the background loops.
     pub(crate) async fn run(self, proposer: Proposer) {
         tokio::join!(self.lead(&proposer), self.look_out());
     }
@@ -219,7 +218,8 @@ impl Timekeeper {
         }
     }
 
-    /// Every member's part: the metrics, and a longer timing if no leader can be elected.
+    /// Runs on every member: updates the metrics, and lengthens the timing if no leader can be
+    /// elected.
     async fn look_out(&self) {
         let (mut leadership, mut leaderless) = (self.raft.leadership(), None);
         while !self.raft.is_stopped() {
@@ -236,9 +236,8 @@ impl Timekeeper {
         }
     }
 
-    /// Without a leader nothing can be agreed on. If the others are farther away than the timing
-    /// allows for, the timing is to blame: this member then uses a longer one until there is a
-    /// leader.
+    /// Lengthens the local timing if round trips are too long for any election to succeed. This is
+    /// unilateral, because agreement needs a leader, and lasts until there is one.
     async fn look_for_reason(&self, since: Instant) {
         let now = self.raft.timing();
         let round_trip = self.raft.longest_round_trip();
@@ -247,12 +246,12 @@ impl Timekeeper {
             && !self.is_fixed()
             && let Verdict::Longer(timing) = judge(now, &[Some(opinion)])
         {
-            warn!(?round_trip, "there is no leader, and the members are far apart: waiting longer");
+            warn!(?round_trip, "no leader and high peer latency; increasing election timeout");
             self.adopt(timing).await;
         }
     }
 
-    /// One turn of the leader. True asks for another one at once.
+    /// Runs one leader tick and returns whether to run the next immediately.
     async fn turn(&self, memory: &mut Memory, proposer: &Proposer) -> bool {
         let words = self.ask_all().await;
         let longest = words.values().flatten().filter_map(|word| word.opinion.round_trip).max();
@@ -268,13 +267,12 @@ impl Timekeeper {
             (*id != self.raft.id() && word.as_ref()?.is_behind(agreed)).then_some(*id)
         });
         for member in behind {
-            // A member that restarts Raft could not take over meanwhile.
+            // A member cannot accept a leadership transfer while it restarts Raft.
             let _still = self.placement.hold_still().await;
             match self.ask(member, agreed.version, ADOPT_TIMEOUT).await {
                 Some(word) if word.is_behind(agreed) => {}
                 Some(_) => return true,
-                // It may still be at it, and a second member away at the same time would leave no
-                // majority.
+                // The member may still be restarting, and a second restart could break quorum.
                 None => return false,
             }
         }
@@ -285,7 +283,7 @@ impl Timekeeper {
         false
     }
 
-    /// The timing to agree on, if it differs from the one there is.
+    /// Returns the timing to propose, if a change is needed.
     fn decide(
         &self,
         now: Timing,
@@ -313,7 +311,7 @@ impl Timekeeper {
         (since.elapsed() >= after).then_some(timing)
     }
 
-    /// The leader becomes a follower to adopt the timing, unless it is the only voter.
+    /// Steps down so as to adopt the timing as a follower. A sole voter adopts it directly.
     async fn follow(&self, agreed: Agreed, memory: &mut Memory) {
         if self.raft.voters().len() == 1 {
             self.adopt(agreed.timing).await;
@@ -325,7 +323,7 @@ impl Timekeeper {
         }
     }
 
-    /// What each member that Raft knows says; `None` for one that does not answer.
+    /// Returns the report of each member in the Raft configuration; `None` if it does not respond.
     async fn ask_all(&self) -> BTreeMap<MemberId, Option<Word>> {
         let members = self.raft.voters().into_iter().chain(self.raft.learners());
         join_all(members.map(async |id| (id, self.ask(id, 0, ANSWER_TIMEOUT).await)))
@@ -348,13 +346,13 @@ impl Timekeeper {
     }
 }
 
-/// Whether the members have agreed on it.
+/// Proposes a timing and returns whether it was committed.
 async fn propose(agreed: Agreed, proposer: &Proposer) -> bool {
     let set = TimingSet { timing: Some(agreed.to_wire()) };
     match proposer.command(Operation::TimingSet(set)).await {
         Ok(_) => true,
         Err(error) => {
-            warn!(%error, "could not agree on another timing of elections");
+            warn!(%error, "failed to propose election timing");
             false
         }
     }

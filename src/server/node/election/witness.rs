@@ -1,9 +1,9 @@
-//! What a witness does besides voting: it hands leadership back, and drops log entries that no
-//! member lacks.
+//! Background tasks of a witness: transferring leadership back, and purging fully replicated
+//! entries.
 //!
-//! A member that was away gets what it missed from the log, or as a snapshot. A witness has nothing
-//! to make a snapshot of, so without the entries it could bring no member up to date. It keeps them
-//! until every voter with keys has them, or until they take too much of the disk.
+//! A lagging member catches up from the log or from a snapshot. A witness has no data for a
+//! snapshot, so it retains entries until every data-bearing voter has them, or until they use too
+//! much disk space.
 
 use std::time::Duration;
 
@@ -17,27 +17,27 @@ use crate::{
 };
 use base::proto::peer::LogShared;
 
-/// How long to wait before leadership is offered again after no member took it.
+/// Delay before a failed leadership transfer is retried.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// How often the leader is asked which entries may go.
+/// Interval at which the leader is polled for the purgeable index.
 const FORGET_TURN: Duration = Duration::from_secs(2);
 
-/// How often it is logged that no member can take writes.
+/// Interval between warnings that no member can accept writes.
 const TELL_TURN: Duration = Duration::from_secs(10);
 
-/// Bytes that the log may take on disk; on a small disk, one part in `LOG_SHARE`.
+/// Maximum log size on disk. On a small disk the limit is 1/`LOG_SHARE` of its capacity.
 const LOG_BYTES_MAX: u64 = 8 << 30;
 const LOG_SHARE: u64 = 4;
 
-/// Returns once Raft has ended; does nothing in a member that is no witness.
+/// Runs the witness tasks until Raft stops. Returns immediately on other members.
 pub(crate) async fn run(raft: Raft, leader: Leader, placement: Placement) {
     if placement.is_witness() {
         tokio::join!(hand_back(&raft, &placement), forget(&raft, &leader), tell(&raft));
     }
 }
 
-/// Hands leadership to the first voter that can take it.
+/// Transfers leadership to the first voter that is ready for it.
 async fn hand_back(raft: &Raft, placement: &Placement) {
     while let Some(somebody) = raft.until_relieved().await {
         let to = placement.successor().unwrap_or(somebody);
@@ -67,19 +67,19 @@ async fn tell(raft: &Raft) {
         loop {
             match timeout(TELL_TURN, leadership.wait_for(is_led)).await {
                 Ok(Ok(_)) => break,
-                // Raft has ended.
+                // Raft has stopped.
                 Ok(Err(_)) => return,
                 Err(_) => warn!(
                     log_from = raft.purged().map_or(0, |index| index + 1),
-                    "no write succeeds: a witness leads only until a voter that holds keys has its \
-                     log, and waits for one that has everything from before log_from"
+                    "writes are unavailable: this witness is waiting for a data-bearing voter \
+                     that has all entries before log_from, to catch it up and transfer leadership"
                 ),
             }
         }
     }
 }
 
-/// Whatever other members lack, the log of a witness must not fill its disk.
+/// Returns the hard limit on a witness's log, which applies even if other members need the entries.
 pub(crate) fn log_bytes_max(options: &Options) -> u64 {
     let log = options.places.last();
     log.map_or(LOG_BYTES_MAX, |log| share_of_disk(log, LOG_SHARE, LOG_BYTES_MAX))

@@ -1,6 +1,6 @@
-//! Whether the members store the same: the leader compares what has changed every second, and all
-//! keys now and then. Unlike etcd's checks (`leader/corruption.rs`) this raises no alarm. Members
-//! that differ are told so, and where.
+//! Consistency check across members. The leader compares digests of recent changes every second,
+//! and of all keys periodically. Unlike etcd's corruption checks (`leader/corruption.rs`), it
+//! raises no alarm; each mismatching member is notified of the affected prefixes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,21 +24,21 @@ use base::{
     types::{MemberId, Revision},
 };
 
-/// How long a member may take to get as far as the leader, and then to read.
+/// Timeouts for a member to catch up with the leader, and then to compute each kind of digest.
 const CATCH_UP: Duration = Duration::from_secs(1);
 const CHANGES_TIMEOUT: Duration = Duration::from_secs(5);
 const KEYS_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Time between two comparisons of all keys while the leader's are in doubt.
+/// Interval between full checks while the leader's own data is suspect.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Revisions that a new leader compares again, since it can't know how far the last one has come.
+/// Revisions that a new leader rechecks, since it does not know its predecessor's progress.
 const OVERLAP: i64 = 10_000;
 
 type Digest = Vec<KindSum>;
 
 impl Care {
-    /// Runs until Raft has ended.
+    /// Runs the periodic checks until Raft stops.
     pub(crate) async fn keep_comparing(&self) {
         let (raft, settings) = (&self.parts().raft, self.parts().settings);
         if settings.digest_interval.is_zero() || self.parts().labels.role() == Role::Witness {
@@ -68,7 +68,7 @@ impl Care {
                 pause = settings.scrub_interval;
             }
         };
-        // A doubt ends only by a comparison of all keys, as after the other member was replaced.
+        // Only a full check clears a suspicion, for example after the other member is replaced.
         let doubts = async {
             let mut turns = while_leading(raft);
             while let Some(()) = turns.after(DOUBT_INTERVAL).await {
@@ -80,7 +80,7 @@ impl Care {
         tokio::join!(changes, keys, doubts);
     }
 
-    /// About all keys as they are now; and the compaction floor.
+    /// Returns a request for a full digest at the current revision, and the compact revision.
     fn asked_now(&self) -> Option<(DigestAsked, i64)> {
         let snapshot = self.parts().storage.snapshot();
         let mark = backup::mark(&snapshot).ok()??;
@@ -88,11 +88,11 @@ impl Care {
         Some((DigestAsked { index: mark.index, revision: mark.revision, after: None }, floor))
     }
 
-    /// Compares all keys at a mark with the other members'. Returns whether another voter has the
-    /// same, or there is none to ask.
+    /// Runs a full check at `at`. Returns whether another voter has the same data, or there is no
+    /// voter to compare with.
     ///
     /// # Errors
-    /// Why this member's data is in doubt.
+    /// Fails with the reason if the local data is suspect.
     pub(crate) async fn confirm_data(&self, at: &Mark) -> Result<bool, String> {
         let (members, own) = (self.members(), self.parts().raft.id());
         let others: Vec<MemberId> =
@@ -107,13 +107,13 @@ impl Care {
         self.doubt().map_or(Ok(is_confirmed), Err)
     }
 
-    /// Why this member's data can't be relied on, as its backup's status says it.
+    /// Returns the backup status message if the local data is suspect.
     pub(crate) fn doubt(&self) -> Option<String> {
         let what = self.0.damage.borrow().as_ref()?.what.clone();
-        Some(format!("the leader writes no checkpoint and deletes nothing, since {what}"))
+        Some(format!("checkpoints and pruning are suspended on the leader, since {what}"))
     }
 
-    /// Returns the digests of the members that have answered.
+    /// Collects digests, notifies members of the result, and returns the digests received.
     async fn compare(&self, asked: DigestAsked, patience: Duration) -> BTreeMap<MemberId, Digest> {
         let answers = self.ask_all(Question::Digest(asked), patience).await;
         let digests = answers.into_iter().filter_map(|(id, it)| Some((id, it.ok()?.digest)));
@@ -125,17 +125,17 @@ impl Care {
         for (member, differs) in told {
             let told = Question::Differs(Differs { revision: asked.revision, ..differs });
             if let Err(error) = self.ask(member, told, CHANGES_TIMEOUT).await {
-                debug!(%member, %error, "cannot tell a member that its data differs");
+                debug!(%member, %error, "failed to notify member of digest mismatch");
             }
         }
         digests
     }
 
-    /// This member's answer.
+    /// Computes the local digest for `req`.
     pub(crate) async fn digest(&self, asked: DigestAsked) -> Result<Digest, Error> {
         let parts = self.parts();
         if parts.labels.role() == Role::Witness {
-            return Err(Error::Refused("it holds no keys".to_owned()));
+            return Err(Error::Refused("a witness holds no keys".to_owned()));
         }
         let applied = timeout(CATCH_UP, parts.raft.applied().wait(asked.index)).await;
         applied.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
@@ -149,7 +149,8 @@ impl Care {
     }
 }
 
-/// Whom to tell what. Only a majority of all voters outvotes; without one, all may be wrong.
+/// Returns a report for each mismatching member. Only a majority of all voters is authoritative;
+/// without one, every member is suspect.
 fn judge(members: &Members, digests: &BTreeMap<MemberId, Digest>) -> Vec<(MemberId, Differs)> {
     let agreed = agreed(members, digests);
     let told = digests.iter().filter_map(|(id, digest)| {
@@ -162,7 +163,7 @@ fn judge(members: &Members, digests: &BTreeMap<MemberId, Digest>) -> Vec<(Member
     told.collect()
 }
 
-/// Those whose digest is the majority's are told that nothing differs, which ends a doubt.
+/// Returns an empty report, which clears suspicion, for each member that matches the majority.
 fn cleared(members: &Members, digests: &BTreeMap<MemberId, Digest>) -> Vec<(MemberId, Differs)> {
     let agreed = agreed(members, digests);
     let same = digests.iter().filter(|(_, digest)| Some(*digest) == agreed);
@@ -187,7 +188,8 @@ mod tests {
     use crate::membership::Row;
     use base::proto::etcdserverpb::Member;
 
-    /// A digit is a voter's digest of `b/`, `?` one that is silent, and a letter a learner's.
+    /// In `spec`, a digit is a voter's digest of `b/`, a letter is a learner's, and `?` is an
+    /// unresponsive voter.
     #[track_caller]
     fn check(answers: &str, expected: &[(u64, bool)]) {
         let row = |(id, c): (u64, char)| Row {

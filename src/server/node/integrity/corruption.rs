@@ -1,8 +1,7 @@
-//! Whether all members hold the same data: compared before a member serves, periodically, and after
-//! compactions.
+//! etcd's corruption checks: initial, periodic and after compactions.
 //!
-//! A member compares itself with the others before it takes part; after that the leader asks all of
-//! them, and raises a CORRUPT alarm for each that differs.
+//! A member compares its hash with its peers' before it starts serving. From then on the leader
+//! collects all hashes and raises a CORRUPT alarm for each member that differs.
 
 mod verdict;
 
@@ -35,44 +34,44 @@ use base::{
     types::{Identity, MemberId, Revision},
 };
 
-/// When members compare what they hold.
+/// Schedule of the corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptionRules {
     pub at_start: bool,
-    /// Time between two comparisons of everything.
+    /// Interval between full checks.
     pub period: Option<Duration>,
-    /// Time between two comparisons of the hashes that compactions leave.
+    /// Interval between compact hash checks.
     pub compaction_period: Option<Duration>,
 }
 
-/// This member holds other data than its peers.
+/// The local data differs from that of the peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} found data inconsistency with peers")]
 pub struct Inconsistent(pub MemberId);
 
-/// Asks the other members what they hold. Clones share it.
+/// Fetches and compares the peers' hashes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Comparison {
     pub(crate) identity: Identity,
     pub(crate) hashes: Hashes,
     pub(crate) peers: Peers,
     pub(crate) members: watch::Receiver<Arc<Members>>,
-    /// How long another member may take to hash what it has.
+    /// Timeout for a peer to compute its hash.
     pub(crate) timeout: Duration,
 }
 
-/// What another member said.
+/// A peer's HashKV result.
 struct Answer {
     member: MemberId,
     found: Result<Hash, Trouble>,
 }
 
 impl Comparison {
-    /// Compares this member with the others before it takes part. A member that can't be asked, is
-    /// behind or ahead, or was compacted at another revision proves nothing.
+    /// Runs the initial corruption check. Ignores peers that are unreachable, behind, ahead, or
+    /// compacted at a different revision.
     ///
     /// # Errors
-    /// Another member was compacted at the same revision and holds something else.
+    /// Fails if a peer has the same compact revision but a different hash.
     pub(crate) async fn at_start(&self) -> Result<(), Inconsistent> {
         let local = self.identity.member;
         info!(
@@ -167,12 +166,12 @@ impl Comparison {
     }
 }
 
-/// The compact revision on the wire: -1, as in etcd, for a store that was never compacted.
+/// Returns the compact revision in wire form: -1, as in etcd, if the store was never compacted.
 fn floor(hash: &mvcc::HashKv) -> i64 {
     hash.compact_revision.map_or(-1, Revision::get)
 }
 
-/// What this member answers when another compares.
+/// Handles a peer's HashKV request.
 pub(crate) async fn answer(hashes: &Hashes, revision: i64) -> HashKvReply {
     let trouble = match hashes.at(revision).await {
         Ok((found, now)) => {
@@ -193,7 +192,7 @@ pub(crate) async fn answer(hashes: &Hashes, revision: i64) -> HashKvReply {
     HashKvReply { trouble: trouble.into(), ..HashKvReply::default() }
 }
 
-/// The leader's part.
+/// Runs the periodic and compact hash checks on the leader.
 pub(crate) struct Watchman {
     comparison: Comparison,
     rules: CorruptionRules,
@@ -212,7 +211,7 @@ impl Watchman {
         Watchman { comparison, rules, reader, proposer, alarms }
     }
 
-    /// Compares periodically while this member leads, until Raft has ended.
+    /// Runs the checks whenever this member is the leader, until Raft stops.
     pub(crate) async fn run(self, raft: Raft) {
         let everything = async {
             let Some(period) = self.rules.period else { return };
@@ -239,7 +238,7 @@ impl Watchman {
         let comparison = &self.comparison;
         let (before, _) = comparison.hashes.at(0).await?;
         let answers = comparison.ask_all(before.hash_revision).await;
-        // Everything that the others had when they answered is here after this.
+        // Catch up with everything that the peers had applied when they responded.
         self.reader.view(Freshness::Linearizable).await?;
         let (after, now) = comparison.hashes.at(0).await?;
         let found = answers.iter().filter_map(|answer| Some((answer.member, answer.found.ok()?)));
@@ -265,8 +264,8 @@ impl Watchman {
         Ok(())
     }
 
-    /// Compares the hashes of compactions newer than `checked`, the newest first. Returns the
-    /// newest that all members agree on.
+    /// Checks the hashes of compactions after revision `checked`, latest first. Returns the latest
+    /// revision on which all members agree.
     async fn compare_compactions(&self, checked: i64) -> i64 {
         let comparison = &self.comparison;
         let local = comparison.identity.member;
@@ -332,7 +331,7 @@ impl Watchman {
         let alarm = alarm.to_wire();
         let request = AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
         if let Err(error) = self.proposer.command(Operation::Alarm(request)).await {
-            warn!(%error, "could not raise the alarm; the next comparison tries again");
+            warn!(%error, "failed to raise CORRUPT alarm; will retry at next check");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Finding out that this member's data is damaged, and giving it up once the others can do without.
+//! Scrubbing and corruption handling. A member with corrupt data leaves once quorum holds without
+//! it.
 
 use std::time::Duration;
 
@@ -20,20 +21,20 @@ use base::{
     types::MemberId,
 };
 
-/// Time between two looks at what costs next to nothing.
+/// Interval between cheap checks.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Time between two questions whether this member may leave.
+/// Interval between requests for permission to leave.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// The first reading of all files comes after this part of the interval: a member that is restarted
-/// more often would never have one.
+/// The first scrub runs after the scrub interval divided by this. Otherwise a frequently restarted
+/// member would never scrub.
 const FIRST_SCRUB_PART: u32 = 24;
 
 #[derive(Clone)]
 pub(crate) struct Damage {
     pub(crate) what: String,
-    /// Otherwise it may be the others whose data is wrong.
+    /// If false, the other members' data may be at fault instead.
     is_certain: bool,
 }
 
@@ -42,7 +43,7 @@ pub(crate) fn first_scrub(interval: Duration) -> Duration {
 }
 
 impl Care {
-    /// Runs until Raft has ended, or this member has given up its data.
+    /// Runs the integrity tasks until Raft stops or this member abandons its data.
     pub(crate) async fn keep_sound(&self) {
         let parts = self.parts();
         METERS.care.damaged.set(0);
@@ -53,14 +54,14 @@ impl Care {
                 let is_intact = is_intact.clone();
                 if !off_thread(move || is_intact()).await {
                     return self
-                        .found("its data directory is gone, or no longer its own".into(), true);
+                        .found("its data directory is gone or was replaced".into(), true);
                 }
             }
         };
         tokio::join!(looking, self.keep_scrubbing(), self.heal(), self.leave_if_outvoted());
     }
 
-    /// Reads all files regularly, and as soon as a read has met damage.
+    /// Scrubs all files periodically, and immediately after a read hits corruption.
     async fn keep_scrubbing(&self) {
         let (parts, interval) = (self.parts(), self.parts().settings.scrub_interval);
         let mut due = Instant::now() + first_scrub(interval);
@@ -71,7 +72,7 @@ impl Care {
             }
             let (log, storage) = (parts.raft.log(), parts.storage.clone());
             let snapshot = parts.storage.snapshot();
-            // Ends the reading with this task.
+            // Cancels the scan if this task is dropped.
             let wanted = snapshot.while_wanted();
             if let Some(what) =
                 off_thread(move || log.damage().or_else(|| storage.damage(snapshot))).await
@@ -83,12 +84,12 @@ impl Care {
         }
     }
 
-    /// The leader has compared the members.
+    /// Handles the result of the leader's consistency check.
     pub(crate) fn differs(&self, differs: &Differs) {
         if differs.prefixes.is_empty() {
             if self.0.damage.send_if_modified(|known| known.take_if(|it| !it.is_certain).is_some())
             {
-                info!("the keys of this member are those of the majority");
+                info!("local keys match the majority");
                 METERS.care.damaged.set(0);
             }
             return;
@@ -109,20 +110,20 @@ impl Care {
         self.found(what, differs.is_outvoted);
     }
 
-    /// Whether a majority of the voters has other keys than this member. It serves none then.
+    /// Returns whether the local keys differ from the voter majority's. If so, no keys are served.
     pub fn is_outvoted(&self) -> bool {
         self.0.outvoted.borrow().is_some()
     }
 
-    /// Returns once [`Care::is_outvoted`] holds, with the difference.
+    /// Waits until this member has diverged, and returns the difference.
     pub async fn outvoted(&self) -> String {
         let mut outvoted = self.0.outvoted.subscribe();
         let what = outvoted.wait_for(Option::is_some).await.ok().and_then(|what| what.clone());
-        what.expect("the sender lives as long as this handle")
+        what.expect("sender is owned by self")
     }
 
-    /// A member that can't heal ends, so that its clients move to the others. Those are a quorum:
-    /// a majority of all voters has just agreed against it.
+    /// Shuts down a diverged member that cannot rejoin, so that its clients fail over. Quorum is
+    /// safe, because a majority of all voters has just agreed without it.
     async fn leave_if_outvoted(&self) {
         let parts = self.parts();
         if parts.options.joins {
@@ -140,7 +141,7 @@ impl Care {
             let is_news = known.as_ref().is_none_or(|known| is_certain && !known.is_certain);
             if is_news {
                 let heals = is_certain && self.parts().options.joins;
-                error!(what, heals, "the data of this member is damaged");
+                error!(what, heals, "detected data corruption on this member");
                 METERS.care.damaged.set(1);
                 *known = Some(Damage { what, is_certain });
             }
@@ -148,12 +149,13 @@ impl Care {
         });
     }
 
-    /// Whether this member knows that it is.
+    /// Returns whether local corruption is confirmed.
     pub(crate) fn is_damaged(&self) -> bool {
         self.0.damage.borrow().as_ref().is_some_and(|damage| damage.is_certain)
     }
 
-    /// Until the leader agrees, the member goes on: the quorum may need it.
+    /// After confirmed corruption, asks the leader for permission to leave and rejoin. The member
+    /// keeps running until then, because quorum may depend on it.
     async fn heal(&self) {
         let parts = self.parts();
         if !parts.options.joins {
@@ -161,7 +163,7 @@ impl Care {
         }
         let mut damage = self.0.damage.subscribe();
         drop(damage.wait_for(|it| it.as_ref().is_some_and(|it| it.is_certain)).await);
-        // Each is tried once: all of them may be damaged.
+        // Try each successor only once, since all of them may be corrupt.
         let (members, raft, mut said) = (self.members(), &parts.raft, String::new());
         let mut successors: Vec<MemberId> = members
             .ids()
@@ -175,14 +177,14 @@ impl Care {
             } else if let Some(leader) = leader {
                 match self.ask(leader, Question::Leave(LeaveAsked {}), ANSWER_TIMEOUT * 3).await {
                     Ok(_) => {
-                        info!("the others can do without this member");
+                        info!("quorum holds without this member; leaving to rejoin with empty data");
                         parts.end.send_replace(Some(Ended::Damaged));
                         return;
                     }
                     Err(why) if why.to_string() == said => {}
                     Err(why) => {
                         said = why.to_string();
-                        warn!(why = said, "the member goes on with its damaged data for now");
+                        warn!(why = said, "cannot leave yet; running with corrupt data");
                     }
                 }
             }

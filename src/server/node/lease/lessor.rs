@@ -1,15 +1,15 @@
-//! The leader's part of leases: how much time each has left, revoking what has run out, and writing
-//! the remaining time into the log so that it outlives the leader.
+//! The lessor: tracks lease expiry on the leader, revokes expired leases, and checkpoints remaining
+//! TTLs to the log so that they survive a leader change.
 //!
-//! A renewal is answered only once no member believes that less than the full time is left. What
-//! members believe changes by one command at a time, so that a checkpoint and the command that
-//! takes it back stand in the log in the order in which they were decided.
+//! A renewal is acknowledged only once no member holds a checkpoint with less than the full TTL.
+//! Checkpoint commands are proposed one at a time, so that a checkpoint and the command that clears
+//! it enter the log in the order in which they were decided.
 //!
-//! Renewals do not depend on applying: see [`unapplied`].
+//! Renewals do not depend on the apply loop; see [`unapplied`].
 //!
-//! Deadlines are in this process's monotonic time and never leave it. Other members know the
-//! granted time and the last checkpoint, so after a change of leader a lease lives as long as its
-//! last checkpoint said, and one election timeout longer.
+//! Deadlines use this process's monotonic clock and are never replicated. Other members know only
+//! the granted TTL and the last checkpoint, so after a leader change a lease lives for its
+//! checkpointed TTL plus one election timeout.
 
 mod timers;
 mod unapplied;
@@ -45,22 +45,22 @@ use base::{
     types::LeaseId,
 };
 
-/// Leases revoked with one batch of proposals; the rest follows at the next turn.
+/// Maximum leases revoked per batch. The rest follow on the next tick.
 const REVOKE_MAX: usize = 1000;
 
-/// How often to check whether there is something to tell when no renewal asks for it.
+/// Interval between checks for due checkpoints, unless a renewal requests one sooner.
 const TELLING_TURN: Duration = Duration::from_millis(100);
 
-/// Knows the time that leases have left while this member leads. Clones share it.
+/// Tracks the remaining TTL of leases while this member is the leader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LeaseKeeper {
     raft: Raft,
     members: watch::Receiver<Arc<Members>>,
     connections: watch::Receiver<Arc<Connections>>,
     timers: Arc<Mutex<Option<Timers>>>,
-    /// A renewal waits for other members to be told.
+    /// Wakes the checkpoint loop when a renewal is waiting for it.
     asked: Arc<Notify>,
-    /// Changes each time that they have been told, or can't be.
+    /// Signalled after each checkpoint attempt, successful or not.
     told: watch::Sender<()>,
     unapplied: Arc<tokio::sync::Mutex<Unapplied>>,
 }
@@ -75,7 +75,7 @@ impl LeaseKeeper {
         LeaseKeeper { raft, members, connections, timers, asked, told, unapplied: Arc::default() }
     }
 
-    /// Told by the apply thread what happened to the lease table, in order.
+    /// Applies lease table changes to the timers. Called by the apply thread in log order.
     pub(crate) fn applied(&self, changes: &[lease::Change], now: Instant) {
         changes.iter().for_each(count);
         let mut timers = self.lock();
@@ -89,9 +89,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// This member leads: takes over all leases of the table, each with what its row says is left.
-    /// The caller holds back applying meanwhile, or a change between table and timers would be
-    /// lost.
+    /// Starts timers for all leases from their stored remaining TTL, on becoming leader. The caller
+    /// must pause applying, or a concurrent change to the table would be lost.
     pub(crate) fn take_over(&self, term: u64, leases: Vec<Lease>, now: Instant) {
         let now = now.into_std();
         let mut timers = Timers::new(term, self.raft.timing().election, now);
@@ -99,13 +98,12 @@ impl LeaseKeeper {
         *self.lock() = Some(timers);
     }
 
-    /// The term of the timers, if this member has any.
+    /// Returns the term of the timers, if any.
     pub(crate) fn term(&self) -> Option<u64> {
         self.lock().as_ref().map(|timers| timers.term)
     }
 
-    /// Notes when this member can't lead for a while, until Raft has ended. Timers of a term that
-    /// is over are dropped.
+    /// Flags interruptions of leadership and drops the timers of past terms. Runs until Raft stops.
     pub(crate) async fn watch_interruptions(&self) {
         let (id, mut leadership) = (self.raft.id(), self.raft.leadership());
         loop {
@@ -126,8 +124,9 @@ impl LeaseKeeper {
         }
     }
 
-    /// Looks at the timers, if this member leads by them. Also `None` while a new leader has not
-    /// yet applied what its predecessors committed, and while a source keeps the time of leases.
+    /// Calls `f` on the timers if this member is the leader in their term. Also returns `None`
+    /// until a new leader has applied its predecessors' entries, and while a source cluster owns
+    /// the leases.
     fn timers<T>(&self, look: impl FnOnce(&mut Timers, std::time::Instant) -> T) -> Option<T> {
         if !self.connections.borrow().standby.stage().takes_writes() {
             return None;
@@ -138,14 +137,14 @@ impl LeaseKeeper {
         let agreed = self.members.borrow().timing.map(|agreed| agreed.timing.election);
         let mut timers = self.lock();
         let timers = timers.as_mut()?.in_force(leads_in, now)?;
-        // The next leader goes by its own timing, which may be the shorter one that this member is
-        // about to adopt.
+        // The next leader uses its own election timeout, which may be a shorter one that this
+        // member has yet to adopt.
         timers.next_extension = agreed.map_or(timers.extension, |it| it.min(timers.extension));
         Some(look(timers, now))
     }
 
-    /// The granted seconds, 0 when there is no such lease or it has run out; `None` when this
-    /// member can't prove that it leads.
+    /// Renews a lease and returns its TTL, or 0 if it is unknown or expired. Returns `None` if
+    /// leadership cannot be confirmed.
     pub(crate) async fn renew(&self, id: i64) -> Option<i64> {
         loop {
             let mut told = self.told.subscribe();
@@ -156,7 +155,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// The same for each of these, and [`NOT_YET`] for those that would have to wait.
+    /// Like `renew` for several leases, but returns [`NOT_YET`] for those that would have to wait.
     pub(crate) async fn renew_all(&self, ids: &[i64]) -> Option<Vec<i64>> {
         // A deposed leader must not give a lease more time than the new one does.
         let asked = Instant::now().into_std();
@@ -174,7 +173,7 @@ impl LeaseKeeper {
         let unapplied = match applied.wait_unless_stalled(index).await.ok()? {
             true => None,
             false => {
-                // Without timers the index may be that of an entry that is not committed yet.
+                // Without timers, the index may refer to an uncommitted entry.
                 self.timers(|_, _| ())?;
                 let mut unapplied = self.unapplied.lock().await;
                 unapplied.read_to(&self.raft, index).await.ok()?;
@@ -182,8 +181,8 @@ impl LeaseKeeper {
             }
         };
         let ttls: Vec<i64> = self.timers(|timers, now| {
-            // A member that has taken over since this one was asked gives every lease this much
-            // more time.
+            // Any leader elected since the request arrived extends every lease by at least this
+            // much.
             let in_time = now.duration_since(asked) < timers.next_extension;
             let renew = |id: &i64| match LeaseId::from_wire(*id) {
                 Some(id) => timers.answer(id, now, unapplied.as_deref()),
@@ -198,27 +197,28 @@ impl LeaseKeeper {
         Some(ttls)
     }
 
-    /// Proves that this member leads and applies all that was acknowledged before: a follower may
-    /// have applied the grant of a lease earlier. `None` when it can't.
+    /// Confirms leadership and applies all acknowledged entries, since a follower may have applied
+    /// a grant first. Returns `None` on failure.
     async fn catch_up(&self) -> Option<()> {
         let index = self.raft.read_index(None).await.ok()?;
         self.raft.applied().wait(index).await.ok()
     }
 
-    /// Remaining and granted seconds. Outer `None`: this member does not lead.
+    /// Returns the remaining and granted TTL. The outer `None` means that this member is not the
+    /// leader.
     pub(crate) async fn time_to_live(&self, id: LeaseId) -> Option<Option<(i64, i64)>> {
         self.catch_up().await?;
         self.timers(|timers, now| timers.queue.time_to_live(id, now))
     }
 
-    /// All leases, the next to run out first. `None`: this member does not lead.
+    /// Returns all leases in order of expiry, or `None` if this member is not the leader.
     pub(crate) async fn by_deadline(&self) -> Option<Vec<LeaseId>> {
         self.catch_up().await?;
         self.timers(|timers, _| timers.queue.by_deadline().collect())
     }
 
-    /// Revokes expired leases. Returns the time until the next one ends; `None` if there is none,
-    /// or they can't be revoked now.
+    /// Revokes expired leases and returns the time until the next expiry. Returns `None` if there
+    /// is none or revoking is not possible now.
     pub(crate) async fn revoke(&self) -> Option<Duration> {
         let due = self.timers(|timers, now| {
             let due: Vec<LeaseId> = timers.queue.due(now).take(REVOKE_MAX).collect();
@@ -233,13 +233,13 @@ impl LeaseKeeper {
         })?
     }
 
-    /// Whether all have been committed and applied.
+    /// Returns whether all revocations were committed and applied.
     async fn propose_revocations(&self, due: &[LeaseId]) -> bool {
         METERS.leases.expired.inc_by(due.len() as u64);
         let revocations = due
             .iter()
             .map(|id| encode(Operation::LeaseRevoke(LeaseRevokeRequest { id: id.get() })));
-        // Proposed here and not forwarded: a member that has lost leadership must not revoke.
+        // Never forwarded: a member that has lost leadership must not revoke.
         let fates = self.raft.propose(revocations.collect(), Vec::new()).await;
         let refused = due.iter().zip(&fates);
         let refused = refused.filter(|(_, fate)| **fate == Err(ProposeError::NotLeader));
@@ -247,8 +247,8 @@ impl LeaseKeeper {
         fates.iter().all(Result::is_ok)
     }
 
-    /// Tells other members how much is left of leases, as far as they should know. True asks for
-    /// another turn at once. One call at a time: see the module.
+    /// Commits one batch of due checkpoints, and returns whether to call again immediately. Must
+    /// not run concurrently; see the module documentation.
     pub(crate) async fn tell(&self) -> bool {
         let applied = self.raft.applied().index();
         let news = self.timers(|timers, now| (timers.term, timers.news(now, applied)));
@@ -260,7 +260,7 @@ impl LeaseKeeper {
         let committed = self.raft.commit(term, command).await;
         match committed {
             Ok(index) => {
-                // The next leader applies it before it starts its timers.
+                // Commit suffices: the next leader applies the entry before it starts its timers.
                 if let Some(timers) = self.lock().as_mut().filter(|timers| timers.term == term) {
                     timers.last_checkpoint = index;
                     let full = news.iter().filter(|(_, left)| *left == 0);
@@ -278,13 +278,13 @@ impl LeaseKeeper {
         committed.is_ok()
     }
 
-    /// Returns when there may be something to tell.
+    /// Waits until a checkpoint may be due.
     pub(crate) async fn until_asked(&self) {
         let _ = timeout(TELLING_TURN, self.asked.notified()).await;
     }
 
-    /// This member is about to give up leadership: has the others told how much is left of leases
-    /// that are not being renewed. Returns when they know, or can't be told.
+    /// Checkpoints all leases that are not being renewed, before this member gives up leadership.
+    /// Returns when done or no longer possible.
     pub(crate) async fn tell_last(&self) {
         let mut told = self.told.subscribe();
         loop {
@@ -300,7 +300,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Forgets what was noted of leases whose commands are in no log.
+    /// Reverts the pending state of leases whose commands were not appended to any log.
     fn take_back(&self, ids: impl Iterator<Item = LeaseId>, forget: fn(&mut ExpiryQueue, LeaseId)) {
         if let Some(timers) = self.lock().as_mut() {
             ids.for_each(|id| forget(&mut timers.queue, id));
@@ -308,7 +308,7 @@ impl LeaseKeeper {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Timers>> {
-        self.timers.lock().expect("no code panics while it holds this lock")
+        self.timers.lock().expect("lock is not poisoned")
     }
 }
 
@@ -326,7 +326,7 @@ fn count(change: &lease::Change) {
     }
 }
 
-/// A command of this member's own: no caller has asked for it or waits for its reply.
+/// Encodes an internal command, which has no caller waiting for a reply.
 fn encode(operation: Operation) -> Bytes {
     known_to_every_release(operation).encode_to_vec().into()
 }

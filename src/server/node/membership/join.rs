@@ -1,6 +1,6 @@
-//! Members that come in by themselves. One that joins asks again and again, at first through any
-//! member's peer port and then as a learner. For each question the leader takes one step, judged
-//! anew from the membership list (`rules.rs`), so another leader can go on at any point.
+//! Automatic member joins. A joining member repeats its request, first through any member's peer
+//! port and later as a learner. For each request the leader takes one step, derived from the
+//! current membership (`rules.rs`), so a new leader can take over at any point.
 
 mod rules;
 
@@ -33,57 +33,57 @@ use base::{
     types::{ClusterId, Identity, MemberId},
 };
 
-/// Time between two questions.
+/// Interval between join requests.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 const LEARNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long the leader may take; within what the peer port allows for a page.
+/// Timeout for one step on the leader. Must fit within the peer port's HTTP timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Election timeouts within which a member that was allowed to leave has been seen to go.
+/// Election timeouts within which a member that was allowed to leave shows as disconnected.
 const LEAVING_ELECTIONS: u32 = 3;
 
-/// Who may join through this member.
+/// Authentication required to join through this member.
 #[derive(Clone, Debug, Default)]
 pub struct Admits {
-    /// Nobody reaches its peer ports without a certificate of the members' authority.
+    /// Whether the peer ports require a certificate from the peer CA.
     pub by_certificate: bool,
-    /// As [`Admits::digest`] gives it.
+    /// The join token, hashed by [`JoinPolicy::digest`].
     pub token: Option<Bytes>,
 }
 
-/// What a leader remembers of its last decisions.
+/// The leader's recent join and leave decisions.
 #[derive(Default)]
 pub(crate) struct Memory {
-    /// When a voter was last removed, and for whom.
+    /// When a voter was last removed, and the member that replaced it.
     replaced: Option<(Instant, MemberId)>,
     left: Option<(Instant, MemberId)>,
-    /// When a member first asked to leave in this term.
+    /// Time and term of the first leave request in this term.
     asked: Option<(Instant, u64)>,
 }
 
 impl Admits {
-    /// What stands for a token in a question.
+    /// Returns the hash that represents `token` in a join request.
     pub fn digest(token: &[u8]) -> Bytes {
         Bytes::copy_from_slice(&Sha256::digest(token))
     }
 
     fn check(&self, shown: &[u8]) -> Result<(), String> {
-        // Hashed again, so that the time of the comparison tells nothing.
+        // Hash both again so that the comparison's timing leaks nothing.
         let is_right = |token: &Bytes| Admits::digest(token) == Admits::digest(shown);
         match &self.token {
             Some(token) if is_right(token) => Ok(()),
-            Some(_) => Err("--join-token-file does not have the members' token".to_owned()),
+            Some(_) => Err("--join-token-file does not match the members' token".to_owned()),
             None if self.by_certificate => Ok(()),
-            None => Err("the member that was asked has neither --peer-trusted-ca-file nor \
-                         --join-token-file, and admits nobody"
+            None => Err("the contacted member has neither --peer-trusted-ca-file nor \
+                 --join-token-file, and rejects all joins"
                 .to_owned()),
         }
     }
 }
 
-/// Asks the members at these URLs in turn until this one is on the list, however long that takes.
+/// Sends join requests to `urls` in turn until this member is added. Retries indefinitely.
 pub async fn ask_to_join(
     network: &dyn Network,
     tls: Option<&Tls>,
@@ -111,7 +111,7 @@ pub async fn ask_to_join(
 }
 
 impl Reception {
-    /// Answers somebody at the peer port; both are encoded.
+    /// Handles an encoded join request from the peer port and returns the encoded response.
     pub(crate) async fn join(&self, asked: Bytes) -> Bytes {
         let answer = async {
             let care = self.care().ok_or_else(|| Error::Stopped.to_string())?;
@@ -125,7 +125,7 @@ impl Reception {
 }
 
 impl Care {
-    /// Has a learner that has joined take its place. Runs until it has.
+    /// Repeats the join request as a learner until this member has its final role.
     pub(crate) async fn become_voter(&self) {
         let (parts, mut said, mut has_asked) = (self.parts(), String::new(), false);
         let own = parts.identity.member;
@@ -139,19 +139,19 @@ impl Care {
                 let why =
                     self.ask_leader_to_admit(asked).await.map_or_else(|why| why, |it| it.waiting);
                 if why.is_empty() {
-                    // Only then can the cluster do without another one.
+                    // Only then can the cluster tolerate the loss of another member.
                     parts.raft.until_voter(own, parts.labels.role() != Role::Read).await;
-                    return info!("this member has taken its place in the cluster");
+                    return info!("finished joining the cluster");
                 }
                 if std::mem::replace(&mut said, why) != said {
-                    info!(why = said, "this member is a learner for now");
+                    info!(why = said, "waiting for promotion");
                 }
             }
             sleep(ASK_AGAIN).await;
         }
     }
 
-    /// Removes learners that fell silent while they were joining. Runs until Raft has ended.
+    /// Removes learners that became unreachable while joining. Runs until Raft stops.
     pub(crate) async fn remove_dead_learners(&self) {
         let mut turns = while_leading::<()>(&self.parts().raft);
         while turns.after(LEARNER_CHECK_INTERVAL).await.is_some() {
@@ -159,7 +159,7 @@ impl Care {
             if rules::dead_learner(&members, &self.seen(&members, &memory)).is_none() {
                 continue;
             }
-            // An earlier leader may have promoted it.
+            // Recheck, because a previous leader may have promoted the learner.
             let Ok(members) = self.members_as_leader().await else { continue };
             if let Some(id) = rules::dead_learner(&members, &self.seen(&members, &memory)) {
                 warn!(member = %id, name = members.name(id), "removing a learner that stopped joining");
@@ -177,7 +177,7 @@ impl Care {
         Ok(answer.map_err(|why| format!("the leader: {why}"))?.join.unwrap_or_default())
     }
 
-    /// The leader's next step for a member that joins.
+    /// Executes the next step for a joining member. Leader only.
     pub(crate) async fn admit(&self, asked: &JoinAsked) -> Result<JoinAnswer, Error> {
         let mut memory = self.0.admissions.lock().await;
         let members = self.members_as_leader().await?;
@@ -188,7 +188,7 @@ impl Care {
             Step::Done => String::new(),
             Step::Remove(old) => {
                 let old_name = members.name(old);
-                warn!(member = %old, name = old_name, by = %id, "removing a member for one that joins");
+                warn!(member = %old, name = old_name, by = %id, "replacing member with joining member");
                 parts
                     .proposer
                     .command(Operation::MemberRemove(MemberRemoveRequest { id: old.0 }))
@@ -201,17 +201,17 @@ impl Care {
             }
             Step::Add => {
                 let (name, peer_ur_ls) = (name.clone(), asked.peer_urls.clone());
-                info!(member = %id, name, "adding a member that joins, as a learner");
+                info!(member = %id, name, "adding joining member as a learner");
                 let member =
                     Member { id: id.0, name, peer_ur_ls, is_learner: true, ..Member::default() };
-                // The rules allow one at a time.
+                // The join rules already allow only one learner at a time.
                 let add = MemberAdd { member: Some(member), max_learners: u64::MAX, strict: false };
                 parts.proposer.command(Operation::MemberAdd(add)).await?;
                 is_listed = true;
                 rules::CATCHING_UP.to_owned()
             }
             Step::Promote => {
-                info!(member = %id, name, "promoting a member that has joined");
+                info!(member = %id, name, "promoting joined member");
                 parts
                     .proposer
                     .command(Operation::MemberPromote(MemberPromoteRequest { id: id.0 }))
@@ -222,17 +222,19 @@ impl Care {
         Ok(JoinAnswer { cluster_id: if is_listed { parts.identity.cluster.0 } else { 0 }, waiting })
     }
 
-    /// The leader's consent that a damaged member gives up its data, which it does at once.
+    /// Decides on the leader whether a corrupt member may discard its data. If approved, the member
+    /// does so immediately.
     pub(crate) async fn let_leave(&self, member: MemberId) -> Result<(), Error> {
         let mut memory = self.0.admissions.lock().await;
         let (members, raft) = (self.members_as_leader().await?, &self.parts().raft);
         let refused = |why: &str| Err(Error::Refused(why.to_owned()));
         if self.is_damaged() {
-            return refused("the leader's data is damaged");
+            return refused("the leader's data is corrupt");
         }
         rules::may_leave(member, &members, &self.seen(&members, &memory))
             .map_err(Error::Refused)?;
-        // One whom the last leader has allowed to leave is gone by then.
+        // Wait one election timeout per term, so that a member approved by the previous leader has
+        // left.
         let (term, election) = (raft.leadership().borrow().term, raft.timing().election);
         memory.asked.take_if(|(_, of)| *of != term);
         let (asked, _) = *memory.asked.get_or_insert((Instant::now(), term));
@@ -248,14 +250,15 @@ impl Care {
         };
         let connected = members.ids().filter(|id| self.is_connected(*id)).count();
         if all.len() < connected || all.iter().any(is_other) {
-            return refused("the members are not all known to run one release");
+            return refused("cannot confirm that all members run the same release");
         }
-        warn!(%member, name = members.name(member), "a damaged member may give up its data");
+        warn!(%member, name = members.name(member), "allowing corrupt member to discard its data");
         memory.left = Some((Instant::now(), member));
         Ok(())
     }
 
-    /// The list with all changes that any leader has made.
+    /// Returns the membership from a linearizable read. Fails unless this member is a non-witness
+    /// leader.
     async fn members_as_leader(&self) -> Result<Members, Error> {
         let parts = self.parts();
         let view =

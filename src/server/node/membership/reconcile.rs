@@ -1,38 +1,37 @@
-//! Bringing Raft's membership in line with the membership list. Run by the leader, one step per
-//! turn: Raft allows one change at a time, and each step is judged anew.
+//! Reconciliation of the Raft configuration with the membership list. The leader takes one step per
+//! tick, since Raft allows one change at a time, and derives each step from the current state.
 
 use std::collections::BTreeSet;
 
 use crate::membership::{Members, Role};
 use base::types::MemberId;
 
-/// The next step from what Raft has to what the list says.
+/// A change that moves the Raft configuration towards the membership list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A listed member that Raft does not know yet begins as a learner, voter or not.
+    /// Adds a listed member. Even a voter starts as a learner.
     AddLearner(MemberId),
-    /// A listed voter that has caught up.
+    /// Promotes a listed voter that has caught up.
     Promote(MemberId),
-    /// A member that is not listed any more.
+    /// Removes a member that is no longer listed.
     Remove(MemberId),
-    /// One set of voters was about to replace another when its leader was lost.
+    /// Leaves a joint configuration that a previous leader did not complete.
     Finish,
 }
 
-/// Raft's membership, as the leader has it.
+/// The Raft configuration on the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftMembers {
     pub(crate) voters: BTreeSet<MemberId>,
     pub(crate) learners: BTreeSet<MemberId>,
     /// Learners that are connected and have caught up.
     pub(crate) ready: BTreeSet<MemberId>,
-    /// The voters are those of two sets, one about to replace the other.
+    /// Whether the configuration is joint.
     pub(crate) joint: bool,
 }
 
-/// `None` when nothing is left to do. Removals come first: a member that was removed may be the
-/// reason why others can't be added. But the last voter with keys stays until another one votes: no
-/// other member has the data.
+/// Returns the next step, if any. Removals come first, because a removed member may be blocking
+/// additions. The last data-bearing voter holds the only copy, so it stays until another one votes.
 pub(crate) fn next_step(listed: &Members, raft: &RaftMembers) -> Option<Step> {
     let ids = |learner: bool| {
         let rows = listed.rows.iter().filter(move |row| row.member.is_learner == learner);
@@ -62,8 +61,8 @@ mod tests {
     use crate::membership::{Labels, Row};
     use base::proto::etcdserverpb::Member;
 
-    /// Lists are written as ids, `l` for learners, `w` for witnesses; Raft's side as voters |
-    /// learners | ready learners, with `joint` before it while voters change.
+    /// `listed` holds IDs, with suffix `l` for learners and `w` for witnesses. `raft` is `voters |
+    /// learners | ready learners`, with prefix `joint` for a joint configuration.
     #[track_caller]
     fn check(listed: &str, raft: &str, step: Option<Step>) {
         let id = |word: &str| word.trim_end_matches(['l', 'w']).parse().unwrap();

@@ -1,5 +1,4 @@
-//! What people order about connected clusters, as the leader carries it out. Each order may be
-//! given again: one that has had its effect finds nothing left to do.
+//! Execution of migration admin requests on the leader. All requests are idempotent.
 
 pub(super) mod steps;
 
@@ -36,18 +35,18 @@ use base::{
     rate_limit::is_name,
 };
 
-/// How long writes are counted for the first report.
+/// Time for which writes are sampled before the first report.
 const FIRST_OBSERVED: Duration = Duration::from_secs(1);
 
-/// How long a deletion waits for members, and for a source that is to be left in step.
+/// Time that a delete waits for members, and for the reverse sync to finish.
 const DELETION_PATIENCE: Duration = Duration::from_secs(2);
 
 type Done = Result<ClustersResponse, Trouble>;
 
 impl Posts {
-    /// `None` if this member does not lead.
+    /// Handles an admin request. Returns `None` if this member is not the leader.
     pub(super) async fn answer(&self, asked: ClustersAsked) -> Option<ClustersAnswer> {
-        // A new leader has then applied all that its predecessors have ordered.
+        // Ensures that a new leader has applied the requests handled by its predecessors.
         self.parts.reader.reach(Freshness::Linearizable, None).await.ok()?;
         let order = asked.order.filter(|_| self.parts.raft.leads())?;
         let done = contain(async {
@@ -112,7 +111,8 @@ impl Posts {
         self.list(&name, Vec::new()).await
     }
 
-    /// Clusters with the same flags have the same ids, so the process is asked who it is.
+    /// Returns whether `link` leads to this cluster. Compares run IDs, because clusters with the
+    /// same flags have the same cluster ID.
     async fn is_itself(&self, link: &Link, report: &ClusterReport) -> bool {
         report.cluster_id == self.parts.identity.cluster.0
             && link
@@ -121,7 +121,7 @@ impl Posts {
                 .is_ok_and(|it| it.run == self.parts.run)
     }
 
-    /// The report of one cluster, or of all.
+    /// Reports on the cluster `name`, or on all clusters if `name` is empty.
     async fn list(&self, name: &str, steps: Vec<String>) -> Done {
         let posts = if name.is_empty() { self.posts() } else { vec![self.known(name)?] };
         let mut clusters = Vec::new();
@@ -155,7 +155,7 @@ impl Posts {
         let _switching = self.switching.try_lock().map_err(|_| Trouble::Busy)?;
         let duty = self.standing(&order.name).await?;
         let done = Box::pin(self.roll_back(&duty, &order)).await;
-        // The connection may have needed another login for the users that it had to push.
+        // Retry if pushing the users required switching to a new login.
         match done {
             Err(_) if self.duty(&order.name).is_some_and(|now| now.given != duty.given) => {
                 Box::pin(self.roll_back(&self.standing(&order.name).await?, &order)).await
@@ -182,8 +182,8 @@ impl Posts {
         });
         if report.standby.as_ref().is_some_and(|standby| standby.read_only) {
             warnings.push(
-                "the standby is read-only again after a rollback; `connect --standby` \
-                 without --read-only ends that"
+                "the standby is read-only again after a rollback; run `connect --standby` \
+                 without --read-only to allow writes"
                     .to_owned(),
             );
         }
@@ -228,7 +228,7 @@ impl Posts {
         let leaves_raised = match (standby.stage(), &duty) {
             (Stage::Following, Some(duty)) => may_leave(duty, order.force).await?,
             (Stage::Moved, Some(duty)) if !duty.has_prefix() => {
-                // A source that does not answer is whole too, at an earlier revision.
+                // Best effort: an unreachable source stays consistent at an earlier revision.
                 let _ = duty.until_replayed(duty.head(), DELETION_PATIENCE).await;
                 false
             }
@@ -258,7 +258,7 @@ impl Posts {
         Ok(ClustersResponse { steps, warnings, ..ClustersResponse::default() })
     }
 
-    /// Returns once the connection is gone.
+    /// Removes the connection and waits until it is gone.
     async fn forget(
         &self,
         name: &str,
@@ -288,13 +288,13 @@ impl Posts {
         }
     }
 
-    /// The stage, without a fence that an earlier order has left.
+    /// Lifts any write fence left by an earlier request and returns the standby state.
     async fn unfenced(&self) -> Result<Standby, Trouble> {
         self.parts.lift_fence().await?;
         Ok(self.connections().standby.clone())
     }
 
-    /// The duty for a connection that can be switched.
+    /// Returns the sync task of `name` if its stage allows a cutover or rollback.
     async fn standing(&self, name: &str) -> Result<Duty, Trouble> {
         self.known(name)?;
         let duty = self.duty(name).ok_or_else(|| Trouble::NoStandby(name.to_owned()))?;
@@ -305,13 +305,13 @@ impl Posts {
         }
     }
 
-    /// A new report and a link, unless something stands in the way of a switch.
+    /// Runs the preflight checks on a fresh report, and returns the report and a link.
     async fn unhindered(&self, duty: &Duty) -> Result<(ClusterReport, Link), Trouble> {
         let post = self.known(&duty.begun.name)?;
         post.look().await;
         let report = self.completed(post.told(), "").await?;
         let reason = Some(&report.reason).filter(|reason| !reason.is_empty());
-        // A rollback checks those itself.
+        // A rollback checks conflicts itself.
         let conflicts = duty.conflicts();
         match reason.or(report.hindrances.iter().find(|it| !conflicts.contains(it))) {
             Some(hindrance) => Err(Trouble::Hindered(hindrance.clone())),
@@ -338,25 +338,25 @@ impl Posts {
 
 fn check_prefix(prefix: &str, standby: bool) -> Result<(), Trouble> {
     let why = if !prefix.is_empty() && !standby {
-        "it needs --standby"
+        "it requires --standby"
     } else if prefix.contains(char::is_control) {
         "it has a control character"
     } else if prefix.starts_with("/registry/") && prefix.ends_with('/') {
-        "leave out the last slash, as API servers do when they ask for the revision of a kind"
+        "omit the last slash, as API servers do when they request the revision of a kind"
     } else {
         return Ok(());
     };
     Err(Trouble::BadPrefix(prefix.to_owned(), why))
 }
 
-/// Whether a standby may become a cluster of its own, and then whether it needs a raised revision.
+/// Checks that the standby may become independent, and returns whether its revision must be bumped.
 async fn may_leave(duty: &Duty, force: bool) -> Result<bool, Trouble> {
     let level = async {
         let apart = duty.now(Freshness::Any).await?.1.apart;
         if !apart.is_empty() {
             return Err(Trouble::Apart(apart));
         }
-        // Fails at once if the source is down.
+        // Fails fast if the source is down.
         duty.source.link().await?.head().await?;
         duty.reach(duty.verified_link().await?.head().await?.revision, CATCH_UP_MAX).await
     };

@@ -1,8 +1,40 @@
-//! Changing the side that takes the writes.
+//! Cutover and rollback: moving writes between the source and this cluster.
 //!
-//! All that takes long is checked first. Then comes the fence: writes wait until both sides have
-//! the same last revision and leases, and one command changes sides. If anything fails behind the
-//! fence, it is lifted, by this leader or the next, and writes go where they went before.
+//! All slow checks run first, while writes continue. A write fence then pauses writes until both
+//! sides have the same last revision and leases, and a single command changes sides. A rollback
+//! takes the same steps through `Moved`, `FencedBack` and `Following`.
+//!
+//! For example, a cutover with two concurrent puts:
+//!
+//! ```text
+//! stage      source  local
+//! Following  100     100    check_cutover: hashes match, no direct writes up to 100
+//! Following  101     100    put A is forwarded and waits for 101 to be mirrored
+//! Fenced     101     100    the fence commits; put B arrives and waits
+//! Fenced     101     101    A is acknowledged; its member drains and reports 101
+//! Fenced     101     101    the source is stable at 101; its leases are copied
+//! Moved      101     101    StageSet at revision 101 starts a new migration epoch
+//! Moved      101     102    B is proposed locally and acknowledged
+//! Moved      102     102    reverse sync writes B to the source
+//! ```
+//!
+//! Had no member reported 101, it would count as a direct write: the cutover would fail, the stage
+//! would return to `Following`, and B would be forwarded.
+//!
+//! # Invariants
+//!
+//! 1. A forwarded write is acknowledged only once it is applied locally, in the migration epoch in
+//!    which it was forwarded. No acknowledged write is lost, even if a member fails to drain.
+//! 2. A member forwards no new write to migrated keys once it has applied the fence.
+//! 3. A cutover requires every source revision since the checks to be a forwarded write or a lease
+//!    expiry. In a prefix migration, only revisions under the prefix count.
+//! 4. Every `StageSet` carries the stage version that it expects, so a late command from an
+//!    abandoned attempt is rejected.
+//! 5. Sides change only if the local revision equals the source's last revision, no divergence is
+//!    recorded and no copy is pending. The state machine checks this. In a prefix migration the
+//!    side that takes over may be ahead.
+//! 6. If a step fails or times out under the fence, this leader or the next lifts it, and writes
+//!    resume on the original side.
 
 mod fences;
 pub(crate) mod term;
@@ -25,30 +57,29 @@ use base::proto::{
     peer::Passed,
 };
 
-/// How long writes may wait. Well below the time after which they would fail.
+/// Maximum time for which writes are paused. Well below their request timeout.
 const FENCE_MAX: Duration = Duration::from_secs(4);
 
-/// How long a member may take to end the writes that it has passed on.
+/// Timeout for a member to drain its forwarded writes.
 const DRAIN_MAX: Duration = Duration::from_millis(1500);
 
-/// How long the side that follows may take to catch up before a switch.
+/// Timeout for the following side to catch up before a cutover or rollback.
 pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
-/// How long a rollback lets writes wait for a source that is behind, and then lets them go on
-/// before it tries again. That is enough for those that have waited, and for few others: clients
-/// that make up for lost time would undo what the source has gained.
+/// While the source lags, a rollback alternates short fences with brief gaps. A gap admits the
+/// waiting writes but few others, since clients catching up would undo the source's progress.
 const SHORT_FENCE: Duration = Duration::from_millis(500);
 const BETWEEN_FENCES: Duration = Duration::from_millis(50);
 
-/// Comparisons that may come to no verdict: a compaction has come in between.
+/// Attempts at a comparison, which a concurrent compaction can make inconclusive.
 const COMPARISONS_MAX: usize = 3;
 
-/// Pause while a lease is ending at the source.
+/// Retry delay while a lease is expiring on the source.
 const SETTLING: Duration = Duration::from_millis(10);
 
-/// A switch that has happened.
+/// The result of a completed cutover or rollback.
 pub(super) struct Switched {
-    /// The last revision that the other side has made.
+    /// The last revision written by the previous side.
     pub(super) revision: i64,
     pub(super) waited: Duration,
 }
@@ -59,21 +90,21 @@ impl Parts {
         Ok(())
     }
 
-    /// Gives a switch up, if one is under way. Only for whoever holds the lock for switching.
+    /// Aborts any cutover or rollback in progress. The caller must hold the stage lock.
     pub(super) async fn lift_fence(&self) -> Result<(), Trouble> {
         let standby = self.connections.borrow().standby.clone();
         if let Some(to) = standby.stage().unfenced() {
             let set = StageSet { version: standby.version, to: to.into(), ..Default::default() };
             self.set_stage(set).await?;
-            warn!(name = standby.name, "gave up a switch; writes go where they went before");
+            warn!(name = standby.name, "aborted cutover or rollback; lifted write fence");
         }
         Ok(())
     }
 }
 
 impl Duty {
-    /// Whether a cutover could happen now. Returns the last revision that is known to have come
-    /// through this cluster.
+    /// Runs the slow checks for a cutover. Returns the revision up to which direct writes are ruled
+    /// out.
     pub(super) async fn check_cutover(&self, link: &Link, quiet: Duration) -> Result<i64, Trouble> {
         let there = link.head().await?;
         self.reach_term(&there).await?;
@@ -94,7 +125,7 @@ impl Duty {
         Ok(last)
     }
 
-    /// `checked` is what [`Duty::check_cutover`] has returned.
+    /// Performs the cutover. `checked` is the result of [`SyncTask::check_cutover`].
     pub(super) async fn cut_over(&self, link: &Link, checked: i64) -> Result<Switched, Trouble> {
         let level = |version| async move {
             let known = self
@@ -124,14 +155,14 @@ impl Duty {
         self.switch((Stage::Fenced, Stage::Moved), FENCE_MAX, level).await
     }
 
-    /// Whether a rollback could happen now.
+    /// Runs the slow checks for a rollback.
     pub(super) async fn check_rollback(&self, link: &Link, force: bool) -> Result<(), Trouble> {
         self.until_replayed(self.head(), CATCH_UP_MAX).await?;
         if !force {
             self.refuse_shorter_leases(link).await?;
         }
         self.require_same(link).await?;
-        // Last, since `force` passes over its refusal.
+        // Must be last, because the caller ignores its conflict error under `force`.
         self.push_users(link, false).await
     }
 
@@ -151,7 +182,7 @@ impl Duty {
         }
     }
 
-    /// `catching_up` is how long the source may take for the revisions that it lacks.
+    /// Attempts a rollback, giving the source `catch_up` to receive its missing revisions.
     async fn roll_back_within(
         &self,
         link: &Link,
@@ -167,7 +198,7 @@ impl Duty {
             self.until_replayed(last, catching_up).await?;
             link.head().await?;
             let there = link.leases().await?;
-            // A holder may have been told the full time just before the fence.
+            // A client may have been granted a full TTL just before the fence.
             link.renew(there.clone()).await?;
             self.push_leases(link, there).await?;
             self.push_floor(link, last).await?;
@@ -192,8 +223,9 @@ impl Duty {
         Err(Trouble::Uncompared)
     }
 
-    /// `level` is given the version of the fence, and returns the last revision of both sides. A
-    /// fence that is left is lifted by whoever keeps the posts.
+    /// Raises `fence`, runs `sync` and moves to stage `to`. `sync` receives the fence's stage
+    /// version and returns the last revision of both sides. On failure, the supervisor lifts the
+    /// fence.
     pub(super) async fn switch<F: Future<Output = Result<i64, Trouble>>>(
         &self,
         (fence, to): (Stage, Stage),
@@ -210,8 +242,8 @@ impl Duty {
         self.parts.set_stage(set).await?;
         let (name, waited) = (&self.begun.name, begun.elapsed());
         match to {
-            Stage::Moved => info!(name, revision, ?waited, "took over from a connected cluster"),
-            _ => info!(name, revision, ?waited, "gave the writes back to a connected cluster"),
+            Stage::Moved => info!(name, revision, ?waited, "cut over from source cluster"),
+            _ => info!(name, revision, ?waited, "rolled back to source cluster"),
         }
         Ok(Switched { revision, waited })
     }

@@ -1,4 +1,4 @@
-//! Why the work of a connection does not go on, or an order about it is refused, in one sentence.
+//! Errors of migration tasks and admin requests. Each displays as one sentence for the operator.
 
 use std::{io, time::Duration};
 
@@ -16,7 +16,7 @@ pub(super) enum Trouble {
     Connection(#[from] migration::Rejection),
     #[error("{0}")]
     Panicked(#[from] base::panics::Panicked),
-    #[error("this Orrery has an alarm, and takes no more data; see etcdctl alarm list")]
+    #[error("this Orrery has an alarm, and accepts no more data; see etcdctl alarm list")]
     Alarm,
     #[error("cannot receive a snapshot: {0}")]
     Disk(#[from] io::Error),
@@ -24,10 +24,10 @@ pub(super) enum Trouble {
     Snapshot(#[from] etcd_format::Error),
     #[error("the source has sent a snapshot that is older than the copy")]
     OldSnapshot,
-    /// The watch can't tell what is missing, so a snapshot must.
+    /// The watch cannot deliver the missing revisions, so a snapshot copy is needed.
     #[error("the source has compacted revisions that are missing here")]
     Gap,
-    /// The two have different histories.
+    /// The two clusters have different histories.
     #[error("{0}")]
     Apart(String),
     #[error("the two sides could not be compared; try again")]
@@ -39,7 +39,7 @@ pub(super) enum Trouble {
     #[error("users or roles are being changed; try again")]
     UsersChange,
     #[error(
-        "users or roles have changed since the cutover, and etcd 3.4 cannot be told passwords by their hashes"
+        "users or roles have changed since the cutover, and etcd 3.4 does not accept password hashes"
     )]
     UsersUntold,
     #[error("{0}")]
@@ -51,21 +51,21 @@ pub(super) enum Trouble {
     #[error("{0}; a rollback would overwrite that, and needs --force")]
     Overwrites(String),
     #[error(
-        "member {0} of this cluster does not answer, so it is not known what was written through it"
+        "member {0} of this cluster is unresponsive, so the writes that it forwarded are unknown"
     )]
     Silent(String),
-    #[error("the switch was given up after {0:?}, and writes go where they went before")]
+    #[error("aborted after {0:?}; writes continue on the original cluster")]
     Slow(Duration),
-    #[error("{0:?} is no name: use up to 63 letters, digits, dots, hyphens and underscores")]
+    #[error("invalid name {0:?}: use up to 63 letters, digits, dots, hyphens and underscores")]
     BadName(String),
-    #[error("{0:?} is no prefix to move: {1}")]
+    #[error("invalid prefix {0:?}: {1}")]
     BadPrefix(String, &'static str),
     #[error(
         "the source would need {0} writes to reach this cluster's revision; restore it from a snapshot of its own with --bump-revision {0} --mark-compacted first"
     )]
     FarAhead(i64),
     #[error(
-        "clients write other keys of {0} through this cluster, and would find them gone; point them at the source, or use --force"
+        "clients write other keys of {0} through this cluster, and would lose access to them; point them at the source, or use --force"
     )]
     Forwards(String),
     #[error("no cluster is connected as {0}")]
@@ -76,18 +76,18 @@ pub(super) enum Trouble {
     NameTaken(String),
     #[error("these endpoints are this cluster's own")]
     Itself,
-    #[error("{0} is only watched over; connect it with --standby first")]
+    #[error("{0} is only monitored; connect it with --standby first")]
     NoStandby(String),
-    #[error("another order about this connection is under way")]
+    #[error("another operation on this connection is in progress")]
     Busy,
-    #[error("all members of this Orrery must be running, and of a release that connects clusters")]
+    #[error("all members of this Orrery must be running a release that supports migration")]
     OldMembers,
     #[error(
         "clients write to {0} through this standby; cut over, point them back at the source, or use --force"
     )]
     InUse(String),
     #[error(
-        "the standby may lack the source's last writes ({0}); with --force it goes on alone, at a raised revision"
+        "the standby may lack the source's last writes ({0}); with --force it becomes independent, at a raised revision"
     )]
     Unconfirmed(String),
 }

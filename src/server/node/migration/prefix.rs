@@ -1,7 +1,8 @@
-//! The leader's work where only the keys with a prefix are moved.
+//! The leader's tasks for a prefix migration.
 //!
-//! The standby has those with the source's revisions, and skips the others. After a cutover each
-//! side counts on by itself, and the source is spared the writes until a rollback.
+//! The standby stores the keys under the prefix at the source's revisions and skips all others.
+//! After cutover each side numbers its revisions independently, and the source is spared the
+//! prefix's writes until a rollback.
 
 mod conflicts;
 mod rollback;
@@ -29,19 +30,19 @@ use base::proto::{
     mvccpb::KeyValue,
 };
 
-/// Time between two looks at the source.
+/// Interval between polls of the source.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Keys that are compared at once, with their values.
+/// Page size when comparing keys with their values.
 const PAGE_KEYS: i64 = 500;
 
-/// What the two sides are asked for a comparison.
+/// Parameters of a key comparison between both sides.
 struct Comparison {
-    /// Without keys and revision.
+    /// Request template, without key range or revision.
     page: RangeRequest,
     revision_here: i64,
     revision_there: i64,
-    /// Keys that were changed later differ, whatever they look like.
+    /// Keys modified after this revision count as different, whatever their content.
     alike_until: i64,
 }
 
@@ -50,8 +51,8 @@ impl Duty {
         !self.begun.prefix.is_empty()
     }
 
-    /// After a cutover: takes over the source's users, and compacts whenever the source does, up to
-    /// the revision that this cluster had the time before.
+    /// Runs after cutover. Mirrors the source's users, and on each source compaction compacts up to
+    /// the local revision at the previous one.
     pub(super) async fn keep_beside(&self) -> Result<Infallible, Trouble> {
         let ids = self.parts.connections.borrow().source_ids();
         let link = self.source.link_to(&ids).await?;
@@ -68,7 +69,7 @@ impl Duty {
             if self.has_same_users(link).await? == Some(false) {
                 if self.has_older_users(link).await? {
                     let why =
-                        "the source has gone back to older users and roles, which are not copied";
+                        "the source has reverted to older users and roles, which are not copied";
                     return Err(Trouble::Hindered(why.to_owned()));
                 }
                 self.copy_users(link).await?;
@@ -88,8 +89,8 @@ impl Duty {
         }
     }
 
-    /// Reads the keys that this cluster holds from both sides, where HashKV is of no use: with a
-    /// prefix, or different compactions.
+    /// Compares the migrated keys by reading both sides. Used where HashKV cannot be: for a prefix,
+    /// or if the compact revisions differ.
     pub(super) async fn compare_keys(&self, link: &Link, at: i64) -> Result<Verdict, Trouble> {
         let page = RangeRequest { limit: PAGE_KEYS, ..RangeRequest::default() };
         let asked = Comparison { page, revision_here: at, revision_there: at, alike_until: at };
@@ -102,8 +103,8 @@ impl Duty {
         }
     }
 
-    /// The keys that one side lacks or has differently, in order. `None` if a side has compacted
-    /// its revision.
+    /// Returns the sorted keys that differ or exist on only one side, or `None` if either side has
+    /// compacted the requested revision.
     async fn differing(
         &self,
         link: &Link,
@@ -124,12 +125,12 @@ impl Duty {
                 (here, there) => (here?, there?),
             };
             let is_alike = |here: &KeyValue, there: &KeyValue| match page.keys_only {
-                // What else comes without values differs between releases of etcd.
+                // The other fields of a keys-only response vary between etcd versions.
                 true => here.mod_revision == there.mod_revision,
                 false => here == there,
             } && here.mod_revision <= asked.alike_until;
             match compare_pages([here, there], is_alike, &mut found) {
-                // With values, only whether any differs is of interest.
+                // When comparing values, one difference is enough.
                 Some(_) if !page.keys_only && !found.is_empty() => return Ok(Some(found)),
                 Some(last) => page.key = [&last[..], &[0]].concat().into(),
                 None => return Ok(Some(found)),
@@ -137,14 +138,16 @@ impl Duty {
         }
     }
 
-    /// Whether API servers may compact by a key at the source. They crash if that is gone later.
+    /// Returns whether the source may hold the Kubernetes compaction key. API servers crash if it
+    /// later disappears.
     pub(super) async fn may_have_compaction_key(&self) -> bool {
         let read = RangeRequest { key: COMPACTION_KEY.into(), ..RangeRequest::default() };
         let found = async { self.source.link().await?.call(read).await };
         self.has_prefix() && !found.await.is_ok_and(|found| found.count == 0)
     }
 
-    /// Gives a cluster that is on its own now that key, which says that nothing is compacted.
+    /// Creates the compaction key in a newly independent cluster, with the value for "never
+    /// compacted".
     pub(super) async fn put_compaction_key(&self) -> Result<(), Trouble> {
         let put =
             PutRequest { key: COMPACTION_KEY.into(), value: "0".into(), ..Default::default() };
@@ -152,8 +155,8 @@ impl Duty {
     }
 }
 
-/// Adds the keys that differ as far as both pages reach, and returns the last key that they cover
-/// unless that is all.
+/// Appends the differing keys in the range that both pages cover. Returns the last key of that
+/// range, or `None` if there are no more pages.
 fn compare_pages(
     pages: [RangeResponse; 2],
     is_alike: impl Fn(&KeyValue, &KeyValue) -> bool,
@@ -168,7 +171,7 @@ fn compare_pages(
         }
     }
     both.retain(|_, [here, there]| !here.zip(*there).is_some_and(|(a, b)| is_alike(a, b)));
-    // Copied, or whole pages would stay in memory with them.
+    // Copy the keys so that they do not pin whole pages in memory.
     found.extend(both.into_keys().map(|key| Bytes::copy_from_slice(key)));
     last
 }
@@ -177,7 +180,7 @@ fn compare_pages(
 mod tests {
     use super::*;
 
-    /// A key is a letter, and its capital is another value.
+    /// Each letter is a key. Upper case gives the same key a different value.
     fn page(keys: &str, more: bool) -> RangeResponse {
         let kv = |letter: u8| KeyValue {
             key: vec![letter.to_ascii_lowercase()].into(),

@@ -1,8 +1,8 @@
-//! Having a source built anew that is out of step after a cutover.
+//! Automatic rebuild of a source that has diverged after cutover.
 //!
-//! etcd's API can't replace its data, so that is left to a program of the operator's. This gives it
-//! a snapshot; the replay then recognises the source by its hash, as after a restore by hand.
-//! The program runs only if the source is proved to hold nothing that this cluster lacks.
+//! etcd's API cannot replace its data, so an operator-supplied binary does that from a snapshot of
+//! this cluster. The reverse sync then verifies the source by its hash, as after a manual restore.
+//! The binary runs only if the source provably holds no data that this cluster lacks.
 
 use std::{
     fs,
@@ -24,41 +24,41 @@ use tracing::{info, warn};
 
 use super::sync::Duty;
 
-/// How long a source must have been apart: a comparison that was wrong is repeated within this.
+/// Time for which a divergence must persist. A spurious mismatch is rechecked within it.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// How long the program may take.
+/// Timeout for the rebuild binary.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Pause after an attempt. It doubles, since whatever writes at the source may well go on.
+/// Delay after an attempt. It doubles each time, since whatever writes to the source may continue.
 const PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// Bytes at the end of the program's output that are kept.
+/// Trailing bytes of the binary's output that are included in an error.
 const OUTPUT_BYTES: u64 = 500;
 
-/// What a member's flags say of it.
+/// Rebuild configuration from the member's flags.
 pub(crate) struct Rebuild {
     pub(crate) program: PathBuf,
-    /// Where the snapshot lies meanwhile.
+    /// Directory for the temporary snapshot.
     pub(crate) dir: PathBuf,
 }
 
-/// Ends a program with all that it has started, unless that is to stay. The next leader's must not
-/// meet it.
+/// Kills a process group on drop unless disarmed, so that it cannot overlap with the next leader's
+/// rebuild.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It may have ended by itself.
+            // The group may already have exited.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }
 }
 
 impl Duty {
-    /// Returns at once if this member has no program for it.
+    /// Rebuilds the source whenever it diverges. Returns immediately if no binary is configured.
     pub(super) async fn keep_rebuilding(&self) {
         let Some(rebuild) = &self.parts.rebuild else { return };
         let (mut connections, mut pause) = (self.parts.connections.clone(), PAUSE);
@@ -69,17 +69,17 @@ impl Duty {
             if reason.is_empty() || has_more || self.examine().await.is_some() {
                 continue;
             }
-            warn!(name, reason, "having a connected cluster built anew");
+            warn!(name, reason, "rebuilding source cluster");
             self.progress.send_modify(|progress| progress.is_rebuilding = true);
             let trouble = self.rebuild(rebuild, &reason).await.err().map(|it| it.to_string());
             match &trouble {
                 None => {
-                    info!(name, "a connected cluster has been built anew");
+                    info!(name, "rebuilt source cluster");
                     let in_step = connections.wait_for(|now| now.standby.apart.is_empty());
-                    // Otherwise the state says that it is still out of step.
+                    // On timeout, the standby state still reports the divergence.
                     drop(timeout(PAUSE, in_step).await);
                 }
-                Some(error) => warn!(name, error, ?pause, "cannot build a connected cluster anew"),
+                Some(error) => warn!(name, error, ?pause, "failed to rebuild source cluster"),
             }
             self.progress.send_modify(|it| (it.is_rebuilding, it.not_rebuilt) = (false, trouble));
             sleep(pause).await;
@@ -89,14 +89,14 @@ impl Duty {
 
     async fn rebuild(&self, Rebuild { program, dir }: &Rebuild, reason: &str) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        // One that an earlier leadership has left is replaced.
+        // Overwrites any file left by an earlier leadership.
         let file = std::path::absolute(dir.join("source.db"))?;
         let urls: Vec<String> = self.source.links().iter().map(|it| it.url().to_string()).collect();
         let mut command = Command::new(program);
         command.arg(&file).env("ORRERY_SOURCE", &self.begun.name).env("ORRERY_REASON", reason);
         command.env("ORRERY_SOURCE_ENDPOINTS", urls.join(","));
         let outcome = match self.parts.saver.save_as(file.clone()).await {
-            // Saving may have taken minutes.
+            // Recheck for direct writes, since saving can take minutes.
             Ok(()) => match self.examine().await {
                 None => run(command, dir).await,
                 Some(loss) => Err(io::Error::other(loss)),
@@ -108,14 +108,15 @@ impl Duty {
     }
 }
 
-/// The output goes to a file in `dir`: a pipe would stay open in servers that the program starts.
+/// Runs `command` with its output in a file in `dir`. A pipe would be held open by any servers that
+/// it starts.
 async fn run(mut command: Command, dir: &Path) -> io::Result<()> {
     let mut output = tempfile::tempfile_in(dir)?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
     let mut child = command.process_group(0).spawn()?;
     let mut group = Group(child.id().map(|id| Pid::from_raw(id.cast_signed())));
     let ended = timeout(TIMEOUT, child.wait()).await;
-    let status = ended.map_err(|_| io::Error::other(format!("it took over {TIMEOUT:?}")))??;
+    let status = ended.map_err(|_| io::Error::other(format!("timed out after {TIMEOUT:?}")))??;
     group.0 = None;
     if status.success() {
         return Ok(());

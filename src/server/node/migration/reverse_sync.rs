@@ -1,5 +1,5 @@
-//! Keeping the source in step after a cutover: each revision here is one transaction there, and so
-//! gets the same number.
+//! Reverse sync: keeps the source in sync after cutover. Each local revision becomes one
+//! transaction on the source, and so gets the same revision number.
 
 mod batch_size;
 mod oversized;
@@ -33,20 +33,20 @@ use base::{
     types::{LeaseId, Revision},
 };
 
-/// Time from one round to the next in which revisions gather, unless they fill it sooner. A round
-/// costs the source as much as ten revisions in it: each member syncs its log.
+/// Time for which revisions are batched into a round, unless it fills sooner. A round's fixed cost
+/// on the source, an fsync per member, equals that of about 10 revisions.
 const GATHERING: Duration = Duration::from_millis(50);
 
-/// Time between two looks at the source, and how long the replay waits for a revision at a time.
+/// Interval between polls of the source, and timeout of each wait for a new revision.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// What became of a round.
+/// The outcome of a round.
 #[derive(Default)]
 struct Sent {
-    /// Revisions that it has made.
+    /// Number of revisions created on the source.
     made: usize,
     lacks_lease: bool,
-    /// Why it is more than the source's flags allow.
+    /// Set if a request exceeded the source's limits.
     too_much: Option<source_client::Error>,
 }
 
@@ -55,7 +55,8 @@ impl Duty {
         let id = self.parts.connections.borrow().standby.cluster_id;
         let link = self.source.link_preferring(id).await?;
         let there = link.head().await?;
-        // After the source's revision: another leader may have repeated more than is applied here.
+        // Read after the source's revision: another leader may have synced more than is applied
+        // locally.
         let (view, standby) = self.now(Freshness::Linearizable).await?;
         check_level(&view, there.revision)?;
         drop(view);
@@ -73,14 +74,14 @@ impl Duty {
         }
     }
 
-    /// Repeats all revisions after `done`.
+    /// Sends all revisions after `done` to the source.
     async fn repeat(&self, link: &Link, mut done: i64) -> Result<Infallible, Trouble> {
         let (mut pace, mut begun) = (Pace::default(), Instant::now());
         loop {
             if self.reach(done + 1, LOOK).await.is_err() {
                 continue;
             }
-            // Behind a fence no more come, and writes wait for these.
+            // Do not batch under a write fence: no more revisions come, and writes are waiting.
             if self.parts.connections.borrow().standby.stage() == Stage::Moved {
                 let left = GATHERING.saturating_sub(begun.elapsed());
                 let _ = self.reach(done + count_of(pace.round), left).await;
@@ -128,7 +129,7 @@ impl Duty {
         Ok(leases::grant(link, named).await?)
     }
 
-    /// Gives the source what is no revision, and looks whether it has made some of its own.
+    /// Pushes compactions and users to the source, and checks that it has no revisions of its own.
     async fn keep_pushing(&self, link: &Link) -> Result<Infallible, Trouble> {
         loop {
             link.check_usable()?;
@@ -137,18 +138,18 @@ impl Duty {
             let (view, _) = self.now(Freshness::Linearizable).await?;
             check_level(&view, revision)?;
             drop(view);
-            // Never beyond the replay: the history shows what others have written.
+            // Never compact beyond the synced revision, which would hide direct writes.
             let confirmed = self.progress.borrow().confirmed;
             self.push_floor(link, confirmed).await?;
-            // Revisions go on without them. A rollback tries again, and tells why not.
+            // Not fatal for revision sync. A rollback retries and reports the error.
             if let Err(trouble) = self.push_users(link, false).await {
-                debug!(%trouble, "cannot give a connected cluster the users");
+                debug!(%trouble, "failed to push users to source cluster");
             }
             sleep(LOOK).await;
         }
     }
 
-    /// Compacts the source where this cluster is compacted, if its revision is that far.
+    /// Compacts the source to the local compact revision, unless that is above `revision`.
     pub(super) async fn push_floor(&self, link: &Link, revision: i64) -> Result<(), Trouble> {
         let floor = self.now(Freshness::Any).await?.0.keys().floor().map_or(0, Revision::get);
         if floor <= self.progress.borrow().floor_there || floor > revision {
@@ -161,7 +162,7 @@ impl Duty {
         Ok(())
     }
 
-    /// Waits until the source has a revision of ours.
+    /// Waits until `revision` is synced to the source.
     pub(super) async fn until_replayed(
         &self,
         revision: i64,
@@ -174,7 +175,7 @@ impl Duty {
     }
 }
 
-/// A source at this revision can be given what it lacks.
+/// Checks that a source at `revision` can be caught up from the local history.
 fn check_level(view: &View, revision: i64) -> Result<(), Trouble> {
     let (head, floor) =
         (view.keys().revision().get(), view.keys().floor().map_or(0, Revision::get));
@@ -182,7 +183,7 @@ fn check_level(view: &View, revision: i64) -> Result<(), Trouble> {
         return Err(of_its_own(head + 1));
     }
     if revision < floor {
-        let why = format!("it is at revision {revision}, and what it lacks is compacted here");
+        let why = format!("it is at revision {revision}, and later ones are compacted here");
         return Err(Trouble::Apart(why));
     }
     Ok(())
@@ -191,13 +192,13 @@ fn check_level(view: &View, revision: i64) -> Result<(), Trouble> {
 fn of_its_own(from: i64) -> Trouble {
     Trouble::Apart(format!(
         "it has revisions of its own, from {from} on at the latest: a client has written there, \
-         or a lease has ended there"
+         or a lease has expired there"
     ))
 }
 
 impl Sent {
-    /// Each answer comes with the last revision of its chain. `before` is the one that the round
-    /// follows.
+    /// Summarizes a round that started after revision `before`. Each response is paired with the
+    /// last revision of its chain.
     fn of(
         answers: Vec<Result<(TxnResponse, i64), source_client::Error>>,
         before: i64,
@@ -221,7 +222,7 @@ impl Sent {
                 }
             }
         }
-        // An earlier leader's round may have come first, so that is compared.
+        // A previous leader's round may have got there first, so force a comparison.
         let is_stuck = sent.made == 0 && !sent.lacks_lease && sent.too_much.is_none();
         if is_stuck || newest != before + count_of(sent.made) {
             return Err(Trouble::Uncompared);
@@ -235,8 +236,8 @@ mod tests {
     use super::*;
     use base::proto::etcdserverpb::ResponseHeader;
 
-    /// Of a round after revision 10: for each chain its last revision if it has made that, and the
-    /// revision of its answer.
+    /// Evaluates a round after revision 10. Each pair is the revision that a chain created, if any,
+    /// and the revision in its response header.
     fn sent(answers: &[(Option<i64>, i64)]) -> Result<usize, Trouble> {
         let answer = |&(made, revision): &(Option<i64>, i64)| {
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });

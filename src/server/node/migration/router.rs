@@ -1,4 +1,4 @@
-//! The way of clients' requests on every member: into this cluster's log, or on to the source.
+//! Routing of client requests on every member: to the local Raft log or to the source cluster.
 
 mod leases;
 mod reads;
@@ -37,39 +37,41 @@ use base::{
     sync::watch,
 };
 
-/// Requests of one member that are at the source at once. Further ones wait.
+/// Maximum concurrent requests that a member forwards to the source. Further requests wait.
 const AT_SOURCE_MAX: u32 = 4096;
 
-/// Revisions that are remembered as having been made through this member: eight megabytes.
+/// Number of revisions remembered as written through this member (8 MiB).
 const PASSED_MAX: usize = 1 << 20;
 
-/// A client that has written through a member within this time still uses it.
+/// A member counts as in use for this long after a client writes through it.
 pub(super) const IN_USE: Duration = Duration::from_secs(15);
 
-/// Pause before the source is tried again with a request that has had no effect.
+/// Delay before retrying a request that had no effect on the source.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Decides where requests go. Costs a cluster that is no standby one look. Clones share it.
+/// Routes each client request to the local Raft log or to the source cluster. Outside a migration
+/// this costs one state check. Cheap to clone.
 #[derive(Clone)]
 pub struct Passage(Arc<Shared>);
 
 struct Shared {
     parts: Parts,
-    /// The way to the source, and what it was made from.
+    /// The cached source client and the configuration it was built from.
     source: Mutex<Option<(connect::Source, Source)>>,
-    /// Shared by all requests that are at the source. Whoever has it alone knows of none.
+    /// Read-locked by each forwarded request. Taking the write lock drains them.
     at_source: Arc<RwLock<()>>,
+    /// Revisions of the writes forwarded through this member.
     passed: Mutex<VecDeque<i64>>,
-    /// When each lease was last renewed at the source through this member.
+    /// Last renewal time of each lease forwarded through this member.
     renewed: Mutex<HashMap<i64, Instant>>,
-    /// When a client last wrote a key that only the source keeps.
+    /// Time of the last client write to an unmigrated key.
     forwarded: Mutex<Option<Instant>>,
     rounds: mpsc::Sender<reads::Waiting>,
-    /// When the source was last asked for its revision, and the answer.
+    /// Time and result of the last query for the source's revision.
     seen: Mutex<Option<(Instant, i64)>>,
 }
 
-/// What a passage works with.
+/// Dependencies of [`RequestRouter`].
 pub(crate) struct Parts {
     pub(crate) raft: Raft,
     pub(crate) proposer: Proposer,
@@ -81,12 +83,12 @@ pub(crate) struct Parts {
 }
 
 enum Way {
-    /// In the stage of this version.
+    /// Holds the version of the stage in which the route was chosen.
     Here(u64),
     There(Ticket),
 }
 
-/// Lets one request go to the source. A fence waits until it is dropped.
+/// Allows one request to be forwarded. A write fence waits until all permits are dropped.
 struct Ticket {
     link: Link,
     epoch: u64,
@@ -95,7 +97,7 @@ struct Ticket {
 }
 
 impl Passage {
-    /// The handle, and the task that asks the source for reads.
+    /// Returns the router and the task that batches revision queries for reads.
     pub(crate) fn new(parts: Parts) -> (Passage, impl Future<Output = ()> + Send + 'static) {
         let (rounds, inbox) = mpsc::channel(reads::QUEUE_MAX);
         let at_source = Arc::new(RwLock::with_max_readers((), AT_SOURCE_MAX));
@@ -113,13 +115,13 @@ impl Passage {
         (passage.clone(), passage.make_rounds(inbox))
     }
 
-    /// As this member has applied it.
+    /// Returns the locally applied migration stage.
     pub fn stage(&self) -> Stage {
         self.parts().connections.borrow().standby.stage()
     }
 
-    /// The revisions that the source has made for this member's clients, once the member has
-    /// applied a stage and the requests have ended that are at the source. `None` if it stops.
+    /// Waits until stage version `req.version` is applied and forwarded requests have drained, then
+    /// returns the revisions written through this member. Returns `None` on shutdown.
     pub(crate) async fn passed(&self, asked: Passed) -> Option<PassedReply> {
         let mut connections = self.parts().connections.clone();
         connections.wait_for(|now| now.standby.version >= asked.version).await.ok()?;
@@ -137,10 +139,10 @@ impl Passage {
         })
     }
 
-    /// A lease is about to be renewed at the source.
+    /// Records that a lease is about to be renewed on the source.
     pub(super) fn note_renewed(&self, id: i64) {
         let mut renewed = lock(&self.0.renewed);
-        // Amortised by the growth.
+        // Evict only when full, so that the cost is amortized like growth.
         if renewed.len() == renewed.capacity() {
             renewed.retain(|_, at| at.elapsed() < super::sync::follow::LOOKS_KEPT);
             let kept = renewed.len();
@@ -157,7 +159,7 @@ impl Passage {
         passed.push_back(revision);
     }
 
-    /// Waits while there is a fence, or the source can't be reached.
+    /// Chooses a route, waiting while a write fence is up or the source is unreachable.
     async fn way(&self, deadline: Instant) -> Result<Way, Error> {
         let mut unreached = None;
         let way = async {
@@ -177,7 +179,7 @@ impl Passage {
         way.unwrap_or_else(|_| Err(unreached.map_or(Error::Timeout, Error::Source)))
     }
 
-    /// `None` if the stage has changed meanwhile.
+    /// Returns `None` if the stage changed concurrently.
     async fn try_way(&self) -> Result<Option<Way>, Error> {
         let mut connections = self.parts().connections.clone();
         let unfenced = connections.wait_for(|now| now.standby.stage().unfenced().is_none());
@@ -186,7 +188,7 @@ impl Passage {
         if standby.stage().takes_writes() {
             return Ok(Some(Way::Here(standby.version)));
         }
-        // A member that has not heard of a cutover must not write at the source.
+        // A member that has not yet applied a cutover must not write to the source.
         self.parts().reader.reach(Freshness::Linearizable, None).await?;
         let is_same = || connections.borrow().standby.version == standby.version;
         if !is_same() {
@@ -199,7 +201,7 @@ impl Passage {
         Ok(is_same().then_some(Way::There(Ticket { link, epoch, read_only, _at_source })))
     }
 
-    /// Never to another cluster that answers at one of the endpoints.
+    /// Returns a link to the source, never to another cluster at one of its endpoints.
     async fn source_link(&self) -> Result<Link, Error> {
         let ids = self.parts().connections.borrow().source_ids();
         Ok(self.source()?.link_to(&ids).await?)
@@ -216,11 +218,11 @@ impl Passage {
         Ok(kept.insert((given.clone(), Source::new(given)?)).1.clone())
     }
 
-    /// Returns when the stage is no longer as it was.
+    /// Waits until the standby state satisfies `has_changed`.
     async fn until(&self, has_changed: impl Fn(&connect::Standby) -> bool) {
         let mut connections = self.parts().connections.clone();
         if connections.wait_for(|now| has_changed(&now.standby)).await.is_err() {
-            // The member stops, which whatever else is waited for says.
+            // The member is stopping; the future raced against this one reports that.
             std::future::pending::<()>().await;
         }
     }
@@ -234,7 +236,7 @@ impl Passage {
     }
 }
 
-/// Whether what the source says is about the data here.
+/// Fails unless the local data is a complete, current mirror of the source.
 fn check_follows(standby: &connect::Standby) -> Result<(), Error> {
     match standby.stage() {
         Stage::Copying => Err(refused(Refused::Copying)),
@@ -249,5 +251,5 @@ fn refused(why: Refused) -> Error {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no code panics while it holds this lock")
+    mutex.lock().expect("lock is not poisoned")
 }

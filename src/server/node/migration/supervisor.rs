@@ -1,5 +1,5 @@
-//! The leader's work in the background: a post for each connection, and the duty for the one whose
-//! data this cluster holds.
+//! Supervision of the leader's migration tasks: a monitor per source cluster, and a sync task for
+//! the one being migrated.
 
 use std::{
     collections::BTreeMap,
@@ -31,33 +31,33 @@ use base::{
     telemetry::METERS,
 };
 
-/// Time between two looks at a connected cluster.
+/// Interval between probes of a source cluster.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Least time between two counts of its keys.
+/// Minimum interval between key counts.
 const COUNT: Duration = Duration::from_secs(30);
 
-/// How soon a fence is lifted that no switch stands behind.
+/// Interval between checks for an orphaned write fence.
 const FENCE_LOOK: Duration = Duration::from_millis(50);
 
 pub(super) struct Posts {
     pub(super) parts: Arc<Parts>,
     manned: Mutex<Manned>,
-    /// Held by the order that changes the stage.
+    /// Held by the admin request that is changing the stage.
     pub(super) switching: tokio::sync::Mutex<()>,
 }
 
-/// What runs while this member leads.
+/// Tasks that run while this member is the leader.
 #[derive(Default)]
 struct Manned {
     posts: BTreeMap<String, (Arc<Post>, AbortOnDropHandle<()>)>,
     duty: Option<(Duty, AbortOnDropHandle<()>)>,
 }
 
-/// Watches over one cluster.
+/// Monitors one source cluster.
 pub(super) struct Post {
     connection: Connection,
-    /// Whether this cluster has its revisions, and so need not be sent them again.
+    /// Whether the source's revisions are available locally, so that no second watch is needed.
     is_mirrored: bool,
     pub(super) source: Result<Source, source_client::Error>,
     pub(super) report: watch::Sender<ClusterReport>,
@@ -70,7 +70,7 @@ impl Posts {
         Posts { parts: Arc::new(parts), manned, switching }
     }
 
-    /// Starts and ends work as leadership and connections change, until Raft has ended.
+    /// Starts and stops tasks as leadership and connections change, until Raft stops.
     pub(super) async fn keep(&self) {
         let (mut connections, mut leadership) =
             (self.parts.connections.clone(), self.parts.raft.leadership());
@@ -80,7 +80,7 @@ impl Posts {
                 (is_fenced && self.parts.raft.leads(), !self.posts().is_empty());
             self.meter();
             if is_fenced && let Ok(_switching) = self.switching.try_lock() {
-                // If that fails, it is tried again.
+                // Retried on the next iteration if it fails.
                 let _ = self.parts.lift_fence().await;
             }
             let changed = tokio::select! {
@@ -110,7 +110,7 @@ impl Posts {
         }
     }
 
-    /// All posts, by name.
+    /// Returns all monitors, sorted by name.
     pub(super) fn posts(&self) -> Vec<Arc<Post>> {
         self.manned().posts.values().map(|(post, _)| post.clone()).collect()
     }
@@ -124,9 +124,9 @@ impl Posts {
         duty.filter(|duty| duty.begun.name == name)
     }
 
-    /// Brought in line with what this member has applied.
+    /// Reconciles the running tasks with the applied state, and returns them.
     fn manned(&self) -> MutexGuard<'_, Manned> {
-        let mut manned = self.manned.lock().expect("no code panics while it holds this lock");
+        let mut manned = self.manned.lock().expect("lock is not poisoned");
         let now = match self.parts.raft.leads() {
             true => self.parts.connections.borrow().clone(),
             false => Arc::default(),
@@ -152,7 +152,8 @@ impl Posts {
         before.keys().for_each(|name| METERS.connected.forget(name));
         let given = now.named(&now.standby.name).and_then(|it| it.source.as_ref());
         manned.duty.take_if(|(duty, _)| Some(&*duty.given) != given);
-        // After a switch, writes need not wait until a new link is verified.
+        // Reuse the client across epochs, so that writes need not wait for a new link to be
+        // verified.
         let before = manned.duty.take_if(|(duty, _)| duty.begun.epoch != now.standby.epoch);
         if let (None, Some(given)) = (&manned.duty, given)
             && let Ok(source) =
@@ -198,7 +199,7 @@ impl Posts {
 }
 
 impl Post {
-    /// What is known now, without hindrances and the standby.
+    /// Returns the latest report, without blockers or standby state.
     pub(super) fn told(&self) -> ClusterReport {
         let mut report = self.report.borrow().clone();
         self.activity().tell(&mut report, Instant::now());
@@ -212,8 +213,8 @@ impl Post {
         let (name, reason) = (&after.name, &after.reason);
         match after.connectivity() {
             now if now == was => {}
-            Connectivity::Connected => info!(name, "a connected cluster answers"),
-            _ => warn!(name, reason, "a connected cluster does not answer"),
+            Connectivity::Connected => info!(name, "source cluster is reachable"),
+            _ => warn!(name, reason, "source cluster is unreachable"),
         }
         self.report.send_replace(after);
     }
@@ -225,7 +226,7 @@ impl Post {
         }
     }
 
-    /// Why this fails, if it does, is in the report.
+    /// Counts keys periodically. Errors are ignored, since the probe reports their cause.
     async fn keep_counting(&self) {
         let Ok(source) = &self.source else { return };
         loop {
@@ -240,7 +241,7 @@ impl Post {
         }
     }
 
-    /// Counts writes; those while no watch is open are missing.
+    /// Counts writes. Writes made while no watch is open are missed.
     async fn keep_observing(&self, parts: &Parts) {
         loop {
             match &self.source {
@@ -263,7 +264,7 @@ impl Post {
         Ok(())
     }
 
-    /// Whether the watch goes on.
+    /// Counts the events of `response` and returns whether the watch is still open.
     fn count(&self, response: &WatchResponse) -> bool {
         let (mut activity, now) = (self.activity(), Instant::now());
         response.events.iter().filter_map(|it| it.kv.as_ref()).for_each(|kv| activity.add(kv, now));

@@ -1,4 +1,4 @@
-//! The leader's work for the one source whose data this cluster holds, during one epoch.
+//! The leader's sync task for the source being migrated. Each task lasts for one migration epoch.
 
 pub(crate) mod compare;
 pub(crate) mod copy;
@@ -39,40 +39,40 @@ use base::{
 };
 use limits::Limits;
 
-/// Least pause before work that has failed begins again.
+/// Minimum delay before failed work is retried.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The same where that is costly for the source, and nothing changes soon: it sends a snapshot or
-/// its history again.
+/// Retry delay for errors that are unlikely to clear soon, where a retry makes the source resend
+/// its snapshot or history.
 const RETRY_COSTLY: Duration = Duration::from_secs(10);
 
-/// The same after the histories were found to differ, at least: finding out again takes two hashes.
+/// Minimum retry delay after divergence, since each recheck costs two hashes.
 const RETRY_APART: Duration = Duration::from_secs(1);
 
-/// Rows of an unfinished copy that one command removes.
+/// Rows of an incomplete copy that are deleted per command.
 const DISCARDED_ROWS: u32 = 5000;
 
-/// Clones share the progress.
+/// Keeps the local cluster and the source in sync. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Duty {
     pub(super) parts: Arc<Parts>,
-    /// As it was when the epoch began, or this member began to lead.
+    /// The standby state at the start of the epoch or of this leadership.
     pub(super) begun: Standby,
     pub(super) source: Source,
-    /// What that was made from.
+    /// The configuration that `source` was built from.
     pub(super) given: Arc<connect::Source>,
     pub(super) progress: watch::Sender<Progress>,
     pub(super) locks: Arc<Locks>,
 }
 
-/// For what both the background work and an order may change.
+/// Locks for state that both background work and admin requests modify.
 #[derive(Default)]
 pub(super) struct Locks {
     pub(super) notes: Mutex<()>,
     pub(super) users: Mutex<()>,
 }
 
-/// Resumes the leader's clock when it stops following.
+/// Resumes the leader's clock when following stops.
 struct Following<'a>(&'a Parts);
 
 impl Drop for Following<'_> {
@@ -81,48 +81,49 @@ impl Drop for Following<'_> {
     }
 }
 
-/// What this leader has found out.
+/// Sync state observed by this leader; not replicated.
 #[derive(Clone, Default)]
 pub(super) struct Progress {
     pub(super) trouble: String,
-    /// The source's revision at the last looks, oldest first.
+    /// The source's revision at recent polls, oldest first.
     pub(super) looks: VecDeque<(Instant, i64)>,
-    /// The revision that was last found equal, and when, in seconds since 1970.
+    /// The last revision verified as equal, and when, in Unix seconds.
     pub(super) compared: (i64, i64),
-    /// Of a snapshot on its way.
+    /// Progress of the current snapshot copy.
     pub(super) received_bytes: u64,
     pub(super) copied_bytes: u64,
-    /// Snapshots that were copied since the standby was last level with the source.
+    /// Snapshots copied since the standby was last caught up.
     pub(super) copies: u32,
-    /// The last revision of ours that the source has; `None` while that is in doubt.
+    /// The last local revision synced to the source; `None` while uncertain.
     pub(super) replayed: Option<i64>,
-    /// The last one that it is known to have had, which need not be compared again.
+    /// The last revision confirmed on the source, which need not be compared again.
     pub(super) confirmed: i64,
-    /// The same, also after the source has fallen out of step.
+    /// Like `confirmed`, but retained after the source falls out of sync.
     pub(super) common: i64,
-    /// What others have changed at the source since the cutover, as clauses; see `foreign.rs`.
+    /// Message fragments describing changes made directly on the source since cutover; see
+    /// `foreign.rs`.
     pub(super) foreign: Option<String>,
     pub(super) foreign_users: Option<String>,
     pub(super) is_examined: bool,
     pub(super) renewals: Renewals,
     pub(super) limits: Limits,
-    /// The compaction floor and the users that the source has been given.
+    /// The compact revision and auth state last pushed to the source.
     pub(super) floor_there: i64,
     pub(super) users_there: Option<auth::table::State>,
-    /// The operator's program is at work; and why it has failed the last time.
+    /// Whether the operator's rebuild binary is running, and its last error.
     pub(super) is_rebuilding: bool,
     pub(super) not_rebuilt: Option<String>,
 }
 
 impl Progress {
-    /// The source's revision at the last look that is so old.
+    /// Returns the source's revision at the latest poll that is at least `age` old.
     pub(super) fn revision_ago(&self, time: Duration) -> Option<i64> {
         self.looks.iter().rfind(|(at, _)| at.elapsed() >= time).map(|(_, revision)| *revision)
     }
 }
 
 impl Duty {
-    /// Runs until it is dropped, or the connection is gone.
+    /// Runs until dropped or until the source is disconnected.
     pub(super) async fn run(self) {
         while let Err(panic) = contain(self.work()).await {
             self.note(panic.into()).await;
@@ -163,7 +164,7 @@ impl Duty {
                 Trouble::Alarm | Trouble::Disk(_) | Trouble::Snapshot(_) => RETRY_COSTLY,
                 _ => RETRY,
             };
-            // After a switch the next duty goes on with the link.
+            // After a cutover or rollback, the next task reuses the link.
             if self.parts.connections.borrow().standby.epoch == self.begun.epoch
                 && !matches!(trouble, Trouble::Connection(Refused::Changed))
             {
@@ -181,12 +182,12 @@ impl Duty {
         !self.parts.connections.borrow().standby.apart.is_empty()
     }
 
-    /// Logs a trouble if it is new. Of reasons to be apart the first is kept, since later ones
-    /// follow from it; if it can't be noted now, it is found again.
+    /// Records an error, logging it if it is new. Only the first cause of divergence is persisted,
+    /// since later ones follow from it. If persisting fails, the divergence is detected again.
     async fn note(&self, trouble: Trouble) {
         let (name, text) = (&self.begun.name, trouble.to_string());
         self.parts.raft.clock().suspend(self.begun.stage().follows());
-        // The next link is verified anew.
+        // Force a new link, which will be verified again.
         self.source.current().iter().for_each(Link::give_up);
         if matches!(trouble, Trouble::Apart(_))
             && !self.begun.stage().follows()
@@ -196,7 +197,7 @@ impl Duty {
         }
         self.progress.send_modify(|progress| {
             if progress.trouble != text {
-                warn!(name, reason = text, "a connected cluster is not in step");
+                warn!(name, reason = text, "source cluster is out of sync");
             }
             progress.trouble.clone_from(&text);
             (progress.replayed, progress.floor_there) = (None, 0);
@@ -211,12 +212,12 @@ impl Duty {
         }
     }
 
-    /// The work goes on.
+    /// Clears the recorded error.
     pub(super) fn untroubled(&self) {
         self.progress.send_if_modified(|progress| {
             let had_trouble = !std::mem::take(&mut progress.trouble).is_empty();
             if had_trouble {
-                info!(name = self.begun.name, "a connected cluster is in step again");
+                info!(name = self.begun.name, "source cluster is in sync again");
             }
             had_trouble
         });
@@ -231,7 +232,7 @@ impl Duty {
         Ok(())
     }
 
-    /// The state here, if it is still of this epoch.
+    /// Returns a local view and its standby state. Fails if the epoch has changed.
     pub(super) async fn now(&self, freshness: Freshness) -> Result<(View, Standby), Trouble> {
         let view = self.parts.reader.view(freshness).await?;
         let standby = view.standby()?;
@@ -245,7 +246,7 @@ impl Duty {
         self.parts.hub.head().get()
     }
 
-    /// Waits until this cluster has a revision.
+    /// Waits until the local cluster reaches `revision`.
     pub(super) async fn reach(&self, revision: i64, limit: Duration) -> Result<(), Trouble> {
         let freshness = Revision::from_wire(revision).map_or(Freshness::Any, Freshness::AtLeast);
         let reached = async {
@@ -272,8 +273,8 @@ impl Duty {
         self.parts.proposer.command(Operation::Mirror(mirror)).await.map(drop)
     }
 
-    /// Proposes changes together, each of which needs the one before. They mostly enter the log in
-    /// their order; those that do not are refused, and proposed again.
+    /// Concurrently proposes changes that each depend on the previous one. They usually enter the
+    /// log in order; any that do not are rejected and proposed again.
     pub(super) async fn mirror_in_order(&self, changes: Vec<Change>) -> Result<(), Trouble> {
         self.parts.space.admit(changes.iter().map(|it| it.encoded_len() as u64).sum()).await?;
         let outcomes = join_all(changes.iter().map(|change| self.mirror(change.clone()))).await;
@@ -289,8 +290,8 @@ impl Duty {
     }
 }
 
-/// Pauses after work that is repeated: for `least`, or so long that the work takes no more than a
-/// twentieth of the time.
+/// Sleeps between runs of periodic work: at least `min`, and long enough to keep the work at or
+/// below 1/20 of the time.
 pub(super) async fn rest(begun: Instant, least: Duration) {
     sleep(least.max(begun.elapsed() * 19)).await;
 }

@@ -1,4 +1,4 @@
-//! Asking the leader: this member itself, or another one over the urgent connection.
+//! Requests to the leader: handled locally on the leader, and otherwise sent over the control lane.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,31 +18,31 @@ use base::{
     types::MemberId,
 };
 
-/// How long to wait before looking for the leader again, when nothing announces a change.
+/// Retry delay if no leader change is signalled.
 const LEADER_RETRY: Duration = Duration::from_millis(20);
 
-/// Why the leader gave no answer.
+/// The reason a request to the leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AskError {
-    /// There is no leader, or the asked member does not lead: nothing was done.
-    #[error("no leader was asked")]
+    /// There is no leader, or the target is no longer the leader. The request had no effect.
+    #[error("no leader")]
     NoLeader,
-    /// The connection ended before an answer: the outcome is unknown.
+    /// The connection closed before the response. The outcome is unknown.
     #[error("the connection to the leader was lost")]
     ConnectionLost,
-    /// No answer in time: the outcome is unknown.
-    #[error("the leader did not answer in time")]
+    /// The request timed out. The outcome is unknown.
+    #[error("request to the leader timed out")]
     Timeout,
 }
 
-/// The way to the leader. Clones share it.
+/// Sends requests to the current leader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Leader {
     raft: Raft,
     own: OwnAnswer,
 }
 
-/// What this member answers when it leads itself, and the question is its own.
+/// Handles this member's own requests while it is the leader.
 pub(crate) type OwnAnswer =
     Arc<dyn Fn(MemberId, Request) -> BoxFuture<'static, reply::Reply> + Send + Sync>;
 
@@ -55,17 +55,17 @@ impl Leader {
         self.raft.leadership().borrow().leader
     }
 
-    /// The leader, with its term.
+    /// Returns the current leader and term.
     pub(crate) fn leadership(&self) -> Leadership {
         *self.raft.leadership().borrow()
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader.
     pub(crate) fn is_here(&self) -> bool {
         self.now() == Some(self.raft.id())
     }
 
-    /// Index of the newest entry that this member has applied.
+    /// Returns the local applied index.
     pub(crate) fn applied_here(&self) -> u64 {
         self.raft.applied().index()
     }
@@ -75,8 +75,8 @@ impl Leader {
         self.raft.with_elections(time)
     }
 
-    /// As [`Leader::ask`], for what may be asked again: gives up as soon as the leader has changed
-    /// or is lost.
+    /// Like [`LeaderClient::call`], but fails as soon as the leader changes or is lost. Only for
+    /// idempotent requests.
     pub(crate) async fn ask_while_it_leads<Q: Question>(
         &self,
         question: Q,
@@ -90,7 +90,7 @@ impl Leader {
         }
     }
 
-    /// Asks the current leader; a change of leader is the caller's to handle.
+    /// Sends a request to the current leader. The caller handles leader changes.
     pub(crate) async fn ask<Q: Question>(
         &self,
         question: Q,
@@ -99,7 +99,7 @@ impl Leader {
         self.ask_at(self.now().ok_or(AskError::NoLeader)?, question, timeout).await
     }
 
-    /// Asks a member that led a moment ago.
+    /// Sends a request to `leader`, which may have lost leadership since.
     pub(crate) async fn ask_at<Q: Question>(
         &self,
         leader: MemberId,
@@ -126,8 +126,7 @@ impl Leader {
     }
 }
 
-/// When to ask the leader again after an attempt has failed: once another one is known, and after a
-/// moment in any case.
+/// Paces retries to the leader: after a leader change, or after a short delay at the latest.
 pub(crate) struct Again<'a> {
     raft: &'a Raft,
     leadership: watch::Receiver<Leadership>,
@@ -139,10 +138,10 @@ impl Again<'_> {
         Again { raft, leadership: raft.leadership(), deadline }
     }
 
-    /// Returns when it is time to ask again.
+    /// Waits until the next attempt is due.
     ///
     /// # Errors
-    /// There is no time left, or this member's Raft has ended.
+    /// Fails if the deadline has passed or Raft has stopped.
     pub(crate) async fn wait(&mut self) -> Result<(), Error> {
         if self.raft.is_stopped() {
             return Err(Error::Stopped);

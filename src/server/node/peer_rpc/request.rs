@@ -1,4 +1,4 @@
-//! What members ask of each other above Raft, each question with the type of its answer.
+//! Peer requests above the Raft layer, each paired with its response type.
 
 use std::time::Duration;
 
@@ -24,20 +24,20 @@ use base::{
     types::MemberId,
 };
 
-/// What a release answers to a question that it does not know, ever since the first one.
+/// The error for an unsupported request. Every release sends and matches this exact text.
 pub(crate) const UNKNOWN: &str = "an unknown kind of request";
 
-/// A question to another member. `answer.rs` answers it.
+/// A request to another member, handled in `answer.rs`.
 pub(crate) trait Question: Send {
     type Answer;
 
     fn into_request(self) -> request::Request;
 
-    /// `None` for the answer to another question.
+    /// Extracts the response, or returns `None` if `reply` is for another request type.
     fn answer(reply: reply::Reply) -> Option<Self::Answer>;
 
-    /// What it means that the member's release does not know the question; `None` where that is an
-    /// error like any other.
+    /// Returns the response to assume if the peer does not support the request, or `None` if that
+    /// is an error.
     fn unknown() -> Option<Self::Answer> {
         None
     }
@@ -85,7 +85,8 @@ questions!(
     Box<CareAsked> => Care => Box<CareAnswer>,
 );
 
-/// Those that a release may not know. Its answer is `None` then, and it has done nothing.
+/// Declares requests that older releases do not support. The response is then `None`, and the
+/// request had no effect.
 macro_rules! newer_questions {
     ($($question:ty => $variant:ident => $answer:ty),* $(,)?) => {$(
         impl Question for $question {
@@ -114,15 +115,15 @@ newer_questions!(
     Box<ClustersAsked> => Clusters => ClustersAnswer,
 );
 
-/// Whether the member's release does not know the question.
+/// Returns whether `error` means that the peer does not support the request.
 pub(crate) fn is_unknown(error: &PeerError) -> bool {
     matches!(error, PeerError::Failed(failed) if failed.0 == UNKNOWN)
 }
 
-/// Asks a member over its urgent connection.
+/// Sends a request to `member` over the control lane.
 ///
 /// # Errors
-/// No answer came. A release that does not know the question fails at it.
+/// Fails if no response arrives or the peer does not support the request.
 pub(crate) async fn ask<Q: Question>(
     peers: &Peers,
     member: MemberId,
@@ -133,7 +134,7 @@ pub(crate) async fn ask<Q: Question>(
     Q::answer(reply).ok_or(PeerError::WrongReply)
 }
 
-/// The same with any reply: a member that no longer leads says so.
+/// Like `call`, but returns the untyped reply, which may be `NotLeader`.
 pub(crate) async fn call(
     peers: &Peers,
     member: MemberId,

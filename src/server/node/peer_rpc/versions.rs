@@ -1,5 +1,4 @@
-//! What programs the members run: which version of etcd each stands in for, and which commands it
-//! knows.
+//! Peer version queries: each member's etcd-compatible version and supported command format.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +14,10 @@ use base::{
     types::{Format, MemberId},
 };
 
-/// How long a member may take to write to its disk and answer.
+/// Timeout for a response, which may involve a disk write.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks the members, and answers for this one. Clones share what is noted.
+/// Queries the members' versions and reports the local ones. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Programs {
     raft: Raft,
@@ -28,18 +27,18 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// `server` is the version of etcd that this program stands in for, with its patch number, and
-    /// `run` tells this process from all others that are or were this member.
+    /// `server` is the etcd version that this binary is compatible with, including the patch
+    /// number. `run_id` distinguishes this process from any other that has run as this member.
     pub(crate) fn new(raft: &Raft, server: &str, formats: &Formats, run: u64) -> Programs {
         Programs { raft: raft.clone(), server: server.into(), formats: formats.clone(), run }
     }
 
-    /// What this program answers.
+    /// Persists the expected format in `req`, if any, and returns the local versions.
     pub(crate) async fn own(&self, asked: VersionsAsked) -> Versions {
         let expected = self.formats.expect(Format::from_wire(asked.expect_format)).await;
         if let Err(error) = expected {
             let format = asked.expect_format;
-            warn!(%error, format, "cannot note that newer commands may come");
+            warn!(%error, format, "failed to persist expected command format");
         }
         Versions {
             server: self.server.to_string(),
@@ -49,7 +48,7 @@ impl Programs {
         }
     }
 
-    /// What each member answers, in the order of the list; `None` for one that does not.
+    /// Returns each member's versions in list order; `None` if it does not respond.
     pub(crate) async fn ask_all(
         &self,
         members: &Members,
@@ -59,8 +58,8 @@ impl Programs {
         futures::future::join_all(ids.map(|id| self.ask(id, asked))).await
     }
 
-    /// Which process is reached where the member is known to be; `None` if none is, or if it runs
-    /// an older release.
+    /// Returns the run ID of the process at `member`'s address, or `None` if it is unreachable or
+    /// runs an older release.
     pub(crate) async fn run_of(&self, member: MemberId) -> Option<u64> {
         let answer = self.ask(member, VersionsAsked::default()).await?;
         Some(answer.run).filter(|run| *run != 0)

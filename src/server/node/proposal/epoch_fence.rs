@@ -1,9 +1,8 @@
-//! By which way the proposals of other members come to the leader.
+//! Fencing of forwarded proposals by connection epoch.
 //!
-//! A member that has lost its connection to the leader does not know which of its proposals arrived
-//! before. It proposes them again once it is certain that they can't turn up any more: once an
-//! entry is applied that it has proposed by a newer way. So what comes by an older way from then on
-//! must be refused.
+//! A follower that loses its connection to the leader does not know which proposals arrived. It
+//! starts a new connection epoch, and retries them once an entry from that epoch is applied. The
+//! leader rejects older epochs from then on, so a retried proposal cannot be applied twice.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,24 +11,24 @@ use std::{
 
 use base::types::MemberId;
 
-/// Processes of one member that are remembered. Only the newest runs; messages of the others may
-/// still be under way, and of no process is anything proposed again after its end.
+/// Processes tracked per member. Only the latest is running. Messages from the others may still be
+/// in flight, but an exited process never retries.
 const PROCESSES_MAX: usize = 16;
 
-/// The newest way of each process. Clones share it.
+/// The latest connection epoch of each follower process. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Ways(Arc<Mutex<BTreeMap<MemberId, Processes>>>);
 
 type Processes = VecDeque<(u64, Way)>;
 
-/// The newest way of one process. Hold it while proposals are handed to Raft, so that those of an
-/// older way are in the log before those of a newer one, or never.
+/// The latest connection epoch of one process. Hold the lock while submitting to Raft, so that
+/// proposals of an older epoch precede those of a newer one in the log, or never enter it.
 pub(crate) type Way = Arc<tokio::sync::Mutex<u64>>;
 
 impl Ways {
-    /// That of the process of `member` which started with `epoch`.
+    /// Returns the connection epoch of the process of `member` identified by `process`.
     pub(crate) fn of(&self, member: MemberId, epoch: u64) -> Way {
-        let mut members = self.0.lock().expect("no code panics while it holds this lock");
+        let mut members = self.0.lock().expect("lock is not poisoned");
         let processes = members.entry(member).or_default();
         if let Some((_, way)) = processes.iter().find(|(known, _)| *known == epoch) {
             return way.clone();

@@ -1,11 +1,13 @@
-//! Putting a newer format of commands in force, when something needs it and no member is left that
-//! would ignore it. Until then every member can go back to an older release.
+//! Command format upgrades. A newer format is activated only when a feature needs it and all
+//! members support it. Until then, any member can be rolled back to an older release.
 //!
-//! The leader first asks every member what it knows. If all know the format, each is
-//! told that commands of that format may come, and notes it on its disk: from then on an older
-//! program refuses to open the directory, and to take connections. Only when all have noted it is
-//! the format put in force, by a command that names them: so a member that joins meanwhile is
-//! asked, too. What is in force never goes back.
+//! 1. The leader checks that every member supports the format.
+//! 2. Each member durably records that such commands may arrive. From then on, an older binary
+//!    refuses to open its data directory and to accept its connections.
+//! 3. A command activates the format. It lists the prepared members, so that one that joined in the
+//!    meantime is not missed.
+//!
+//! The active format never decreases.
 
 use std::sync::Arc;
 
@@ -24,7 +26,7 @@ use base::{
     types::Format,
 };
 
-/// Raises the format. Clones work on the same cluster.
+/// Upgrades the cluster's command format on demand. Cheap to clone.
 #[derive(Clone)]
 pub struct FormatKeeper {
     pub(crate) proposer: Proposer,
@@ -33,10 +35,11 @@ pub struct FormatKeeper {
 }
 
 impl FormatKeeper {
-    /// Returns once commands of this format may be proposed.
+    /// Ensures that commands of `format` may be proposed.
     ///
     /// # Errors
-    /// [`Error::UnknownToSome`] if a member does not know it, or does not answer.
+    /// Fails with [`Error::UnsupportedByPeers`] if a member does not support it or does not
+    /// respond.
     pub async fn require(&self, format: Format) -> Result<(), Error> {
         let members = self.members.borrow().clone();
         if members.cluster.is_some() && members.format < format {
@@ -52,8 +55,8 @@ impl FormatKeeper {
         let members = members.rows.iter().map(|row| row.member.id).collect();
         let set = FormatSet { to: to.to_wire(), members };
         match self.proposer.command(Operation::FormatSet(set)).await {
-            Ok(_) => info!(format = to.0, "all members know newer commands; they are in use now"),
-            Err(error) => warn!(%error, format = to.0, "cannot put newer commands in use"),
+            Ok(_) => info!(format = to.0, "activated newer command format"),
+            Err(error) => warn!(%error, format = to.0, "failed to activate command format"),
         }
     }
 
@@ -70,7 +73,7 @@ impl FormatKeeper {
         !answers.is_empty() && answers.iter().all(noted)
     }
 
-    /// What every member answers; `None` if one does not.
+    /// Returns the versions of all members, or `None` if any does not respond.
     async fn ask_all(&self, members: &Members, expect_format: u32) -> Option<Vec<Versions>> {
         let answers = self.programs.ask_all(members, VersionsAsked { expect_format }).await;
         answers.into_iter().collect()

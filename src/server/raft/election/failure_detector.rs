@@ -1,8 +1,9 @@
-//! How long a leader may be silent before its followers ask each other whether it is lost.
+//! Adaptive failure detector: decides when followers start checking with each other whether the
+//! leader is lost.
 //!
-//! A region that is cut off refuses no connection; all that shows is that nothing comes from it any
-//! more. How long that may last depends on the network and on how busy the machines are, so it
-//! follows from the silences that did end.
+//! A partitioned region does not refuse connections; its messages simply stop. The normal gap
+//! between messages depends on the network and on load, so the timeout is derived from recently
+//! observed gaps.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -14,42 +15,42 @@ use tokio::time::{Instant, sleep};
 use crate::raft::Raft;
 use base::{sync::watch, types::Vote};
 
-/// Heartbeats that may stay away in any case: a packet that was lost is sent again sooner.
+/// Minimum timeout, in heartbeat intervals. A lost packet is retransmitted sooner than this.
 const HEARTBEATS_MIN: u32 = 4;
 
-/// A silence is suspicious if it lasts this many times as long as the longest one that has ended.
+/// The timeout is this multiple of the longest observed gap.
 const TIMES_LONGEST: u32 = 2;
 
-/// Silences are remembered for one to two of these.
+/// An observed gap is remembered for 1 to 2 windows.
 const MEMORY: Duration = Duration::from_mins(10);
 
-/// A silence is counted in this many steps. A process that was stopped meanwhile has made only one
-/// when it goes on, and hears what has arrived before it makes the next.
+/// The timeout is counted in this many steps. A process that was paused advances by only one step
+/// when it resumes, and receives pending messages before the next.
 const STEPS: u32 = 8;
 
-/// Clones share everything.
+/// Detects an unresponsive leader. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Silence {
     heard: Arc<Mutex<Heard>>,
-    /// The leader that has been silent for too long.
+    /// The leader that has exceeded the timeout, if any.
     suspect: watch::Sender<Option<Vote>>,
 }
 
-/// Which leaders were heard, and the longest silences between.
+/// Last contact with recent leaders, and the longest gaps between their messages.
 #[derive(Default)]
 struct Heard {
     leader: Option<(Vote, Instant)>,
-    /// Goes on for a while if it was replaced by mistake.
+    /// The previous leader, which keeps sending for a while if it was wrongly suspected.
     former: Option<(Vote, Instant)>,
-    /// When `newer` was begun.
+    /// Start of the window that `max_gap` covers.
     since: Option<Instant>,
     newer: Duration,
     older: Duration,
 }
 
 impl Heard {
-    /// Something of this leader has arrived. A silence as long as `election` says nothing about the
-    /// next one: a leader that was away for so long was lost.
+    /// Records a message from the leader with `vote`. Gaps of `election` or more are ignored, since
+    /// they indicate a failure rather than jitter.
     fn hear(&mut self, vote: Vote, now: Instant, election: Duration) {
         let known = [&mut self.leader, &mut self.former].into_iter().flatten();
         let Some((_, last)) = known.into_iter().find(|(known, _)| *known == vote) else {
@@ -67,7 +68,7 @@ impl Heard {
         }
     }
 
-    /// The silence after which a leader with this heartbeat is suspected.
+    /// Returns the time without contact after which the leader is suspected.
     fn bearable(&self, heartbeat: Duration) -> Duration {
         fail::fail_point!("leader-suspected-early", |_| heartbeat / 20);
         (heartbeat * HEARTBEATS_MIN).max(self.newer.max(self.older) * TIMES_LONGEST)
@@ -76,23 +77,23 @@ impl Heard {
 
 impl Silence {
     fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().expect("no code panics while it holds this lock")
+        self.heard.lock().expect("lock is not poisoned")
     }
 
-    /// Returns once the leader with this vote has been silent for too long.
+    /// Waits until `leader` is suspected.
     pub(crate) async fn of(&self, leader: Vote) {
-        // The sender lives as long as this.
+        // Cannot fail: `self` owns the sender.
         let _ = self.suspect.subscribe().wait_for(|suspect| *suspect == Some(leader)).await;
     }
 }
 
 impl Raft {
-    /// Something has arrived from the leader with this vote.
+    /// Records a message from `leader`.
     pub(crate) fn hear(&self, leader: Vote) {
         self.0.silence.heard().hear(leader, Instant::now(), self.timing().election);
     }
 
-    /// Keeps up to date whether the leader has been silent for too long, until Raft has ended.
+    /// Runs the failure detector until Raft stops.
     pub(crate) async fn watch_silence(self) {
         let silence = &self.0.silence;
         let (mut steps, mut before) = (0, None);
@@ -117,7 +118,7 @@ mod tests {
     const HEARTBEAT: Duration = Duration::from_millis(100);
     const ELECTION: Duration = Duration::from_secs(1);
 
-    /// The first leader is heard at these times, in milliseconds, and the second one at those.
+    /// `first` and `second` are the message arrival times of two successive leaders, in ms.
     #[track_caller]
     fn check(first: &[u64], second: &[u64], expected_ms: u64) {
         let start = Instant::now();
@@ -136,13 +137,13 @@ mod tests {
     fn a_leader_may_be_silent_for_twice_as_long_as_it_was_before() {
         check(&[0, 100, 200, 300], &[], 400);
         check(&[0, 100, 600], &[], 1000);
-        // It was lost.
+        // A gap beyond the election timeout is ignored.
         check(&[0, 100, 1200], &[], 400);
-        // Silences between two leaders are no measure.
+        // So is the gap between two different leaders.
         check(&[0, 100], &[700, 800], 400);
-        // The first one was only slow.
+        // The first leader was only slow.
         check(&[0, 100, 900], &[700, 800], 1600);
-        // After ten minutes it is still known, after twenty no more.
+        // A gap is still remembered after 10 minutes, but not after 20.
         let minutes = |many: u64| 600 + 60_000 * many;
         check(&[0, 600], &[700, minutes(11), minutes(12)], 1200);
         check(&[0, 600], &[700, minutes(11), minutes(22), minutes(23)], 400);

@@ -1,12 +1,13 @@
-//! The early election: when the leader is lost, voters do not wait for the election timeout.
+//! Fast election: replaces a lost leader without waiting for the election timeout.
 //!
-//! A process that dies leaves its connections closed, and its host refuses new ones at once. A
-//! voter that finds this asks the other voters whether they find it too. When a quorum does, the
-//! one of them with the longest log campaigns, and asks for votes as after a transfer of
-//! leadership: voters then do not wait for the old leader's lease to end. Nothing read here relies
-//! on that lease, and all else is an election like any other, so a wrong guess costs an election
-//! and no more. A host that dies, or a region that is cut off, refuses nothing: its silence tells,
-//! if a quorum finds it longer than usual (`silence.rs`). The election timeout is the last resort.
+//! When the leader's process dies, its connections close and its host refuses new ones immediately.
+//! A voter that sees this polls the other voters. If a quorum agrees, the one with the longest log
+//! campaigns as if after a leadership transfer, so voters do not wait for the old leader lease to
+//! expire. No read depends on that lease and the election is otherwise ordinary, so a false
+//! positive only costs an election.
+//!
+//! A dead host or partitioned region does not refuse connections. That case is caught when the
+//! failure detectors of a quorum time out (`silence.rs`). The election timeout is the last resort.
 
 use std::io;
 
@@ -25,8 +26,8 @@ use crate::raft::{
 use base::types::{LogId, MemberId, Vote};
 
 impl Raft {
-    /// Campaigns whenever the leader is lost and this member is to succeed it, until Raft has
-    /// ended.
+    /// Campaigns whenever the leader is lost and this member is the best successor. Runs until Raft
+    /// stops.
     pub(crate) async fn watch_for_vacancy(self) {
         let id = self.id();
         while let Some(vote) = self.until(|metrics| vote_of_another(metrics, id)).await {
@@ -38,23 +39,23 @@ impl Raft {
                 },
                 () = self.lost(vote) => self.succeed(vote).await,
             }
-            // Votes are under way; or others have to find out first, and one may be the successor.
+            // Wait for the election, or for a better successor to notice the loss.
             let _ = timeout(self.timing().heartbeat, superseded()).await;
         }
     }
 
-    /// Answers another voter that asks whether the leader is gone.
+    /// Handles another voter's request to confirm that the leader is lost.
     pub(crate) async fn confirm_vacancy(&self, request: VacancyRequest) -> VacancyReply {
         let gone = self.lost(request.vote);
-        // The member that asks may only have noticed it earlier.
+        // The requester may simply have noticed first.
         let gone = timeout(self.timing().heartbeat, gone).await.is_ok();
         let held = self.look(held_vote);
-        // A member that may not lead must not keep another from it.
+        // A member that cannot become leader must not outrank one that can.
         let last = self.last_entry().filter(|_| self.may_succeed());
         VacancyReply { vacant: gone && held == request.vote, last }
     }
 
-    /// Campaigns if the others agree that this member should.
+    /// Campaigns if a quorum confirms the loss and this member ranks highest in it.
     async fn succeed(&self, vote: Vote) {
         let voters = self.voters();
         if self.is_joint() || !voters.contains(&self.id()) || !self.may_succeed() {
@@ -75,19 +76,20 @@ impl Raft {
         if !is_successor(self.rank(last, self.id()), &confirmed, voters.len()) {
             return;
         }
-        info!(leader = %MemberId(vote.node), "the leader is gone: standing for election");
+        info!(leader = %MemberId(vote.node), "leader is lost; starting fast election");
         let order = vote_to_open(vote);
         let order = TransferLeaderRequest::new(order, self.id().0, last.map(log_id_to_open));
-        // A refusal is tried again, and a failure is Raft's end, which is announced elsewhere.
+        // A rejection is retried. An error means that Raft has stopped, which is reported
+        // elsewhere.
         let _ = self.open().await.handle_transfer_leader(order).await;
     }
 
-    /// Whether this member may campaign now. A witness may, to bring another voter up to date.
+    /// Returns whether this member may campaign. A witness may, in order to catch up another voter.
     fn may_succeed(&self) -> bool {
         self.may_campaign() || self.is_witness(self.id())
     }
 
-    /// Returns once the leader with this vote is lost, as far as this member can tell.
+    /// Waits until `leader` has exited or is suspected by the failure detector.
     async fn lost(&self, leader: Vote) {
         tokio::select! {
             () = self.gone(MemberId(leader.node)) => (),
@@ -95,7 +97,7 @@ impl Raft {
         }
     }
 
-    /// Returns once the process of this member is known to have ended. Only a restart undoes it.
+    /// Waits until `member` refuses connections, which shows that its process has exited.
     async fn gone(&self, member: MemberId) {
         let Some(mut link) = self.0.peers.link(member) else { return std::future::pending().await };
         let refused = link.wait_for(|link| match link {
@@ -105,12 +107,12 @@ impl Raft {
             Link::Down { .. } | Link::Dialling | Link::Up { .. } => false,
         });
         if refused.await.is_err() {
-            // The connections are closed for good: this member stops.
+            // The transport is closed because this member is shutting down.
             std::future::pending().await
         }
     }
 
-    /// The newest entry of this member's log.
+    /// Returns the ID of the last entry in the local log.
     pub(crate) fn last_entry(&self) -> Option<LogId> {
         let metrics = self.0.runs.now().open.data_metrics();
         metrics.borrow_watched().last_log.as_ref().map(log_id_from_open)
@@ -121,13 +123,13 @@ fn held_vote(metrics: &OpenMetrics) -> Vote {
     vote_from_open(&metrics.vote)
 }
 
-/// The vote that this member holds, if it made another member the leader.
+/// Returns the current vote if it is committed and for another member.
 fn vote_of_another(metrics: &OpenMetrics, id: MemberId) -> Option<Vote> {
     Some(held_vote(metrics)).filter(|vote| vote.committed && vote.node != id.0)
 }
 
-/// Whether a voter comes before those that confirmed the vacancy, and they are a quorum together. A
-/// voter that could lead for good must be among them.
+/// Returns whether `this` outranks all voters that confirmed the loss and forms a quorum with them.
+/// The quorum must include a voter that can remain leader.
 fn is_successor(this: Rank, confirmed: &[Rank], voters: usize) -> bool {
     let could_lead = |(last, holds_keys, _): &Rank| last.is_some() && *holds_keys;
     confirmed.len() + 1 > voters / 2
@@ -139,7 +141,7 @@ fn is_successor(this: Rank, confirmed: &[Rank], voters: usize) -> bool {
 mod tests {
     use super::*;
 
-    /// Members are written with their newest entry; those from 8 on are witnesses.
+    /// Members are given as (last index, ID). IDs from 8 up are witnesses.
     #[track_caller]
     fn check(this: (u64, u64), confirmed: &[(u64, u64)], voters: usize, expected: bool) {
         let rank = |(index, id)| (Some(LogId { term: 1, node: 1, index }), id < 8, MemberId(id));

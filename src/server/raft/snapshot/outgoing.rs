@@ -1,8 +1,8 @@
-//! Pictures of the store, to be sent to members that lack more than the log has.
+//! Outgoing snapshots, for followers that need entries already purged from the log.
 //!
-//! A connection may break when gigabytes have gone over it. Both sides then keep what they have for
-//! a while: this one the picture, the other one the part that came (`arrivals.rs`). The picture's
-//! name tells them that the two belong together, and only the rest is sent.
+//! Transfers are resumable, because a connection can break after gigabytes have been sent. For a
+//! limited time the sender retains the snapshot and the receiver retains the partial data
+//! (`arrivals.rs`). If the snapshot IDs match on the next attempt, only the remainder is sent.
 
 use std::{
     sync::{
@@ -17,20 +17,20 @@ use tokio::time::sleep;
 use crate::storage;
 use base::types::LogId;
 
-/// How long either side keeps what it has of an interrupted snapshot, and the leader the log for a
-/// member that was catching up: as long as a host needs to restart its network. It takes space on
-/// both disks.
+/// Time for which both sides retain an interrupted snapshot, and the leader retains the log for a
+/// follower that was catching up. Long enough for a host to restart its network. Retention costs
+/// disk space on both sides.
 pub(crate) const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The store as it was at one moment. Clones share it.
+/// A point-in-time snapshot of the store. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Picture {
     pub(crate) store: Arc<storage::Snapshot>,
-    /// Unlike that of any other picture of this member, even from before a restart.
+    /// Unique among this member's snapshots, even across restarts.
     pub(crate) name: u64,
 }
 
-/// Makes pictures, and keeps one whose sending was interrupted. Clones share it.
+/// Creates snapshots and retains the most recently interrupted one. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Pictures(Arc<Shared>);
 
@@ -40,7 +40,7 @@ struct Shared {
     interrupted: Mutex<Option<Interrupted>>,
 }
 
-/// Counts as a picture that is being sent.
+/// Counts a transfer as in progress until dropped.
 pub(crate) struct Sending(Arc<Shared>);
 
 impl Drop for Sending {
@@ -52,19 +52,19 @@ impl Drop for Sending {
 struct Interrupted {
     picture: Picture,
     last: LogId,
-    /// Which interruption this was.
+    /// Identifies this interruption, so that an earlier expiry timer does not remove it.
     number: u64,
 }
 
 impl Pictures {
-    /// `seed` is random, and differs after each start.
+    /// `seed` must be random and different on each start.
     pub(crate) fn new(seed: u64) -> Pictures {
         let (next_name, being_sent) = (AtomicU64::new(seed), AtomicUsize::new(0));
         Pictures(Arc::new(Shared { next_name, being_sent, interrupted: Mutex::default() }))
     }
 
     pub(crate) fn make(&self, store: storage::Snapshot) -> Picture {
-        // Zero stands for no name.
+        // ID 0 means "no ID".
         let name = self.0.next_name.fetch_add(1, Ordering::Relaxed).max(1);
         Picture { store: Arc::new(store), name }
     }
@@ -78,7 +78,7 @@ impl Pictures {
         self.0.being_sent.load(Ordering::Relaxed) > 0
     }
 
-    /// Keeps a picture of the state at `last`, of which a part has arrived.
+    /// Retains a partially sent snapshot of the state at `last` for `RESUME_WINDOW`.
     pub(crate) fn keep(&self, picture: Picture, last: LogId) {
         let number = self.0.next_name.fetch_add(1, Ordering::Relaxed);
         *self.lock() = Some(Interrupted { picture, last, number });
@@ -91,12 +91,12 @@ impl Pictures {
         });
     }
 
-    /// All of it has arrived.
+    /// Releases a snapshot whose transfer has completed.
     pub(crate) fn forget(&self, picture: &Picture) {
         self.lock().take_if(|kept| kept.picture.name == picture.name);
     }
 
-    /// The interrupted picture, if the log still has all that follows it.
+    /// Returns the interrupted snapshot, provided that the log still has all entries after it.
     pub(crate) fn interrupted(&self, purged: Option<LogId>) -> Option<Picture> {
         let kept = self.lock();
         let kept = kept.as_ref()?;
@@ -108,7 +108,7 @@ impl Pictures {
         self.lock().is_some()
     }
 
-    /// A panic elsewhere is no reason to panic here: each change is one assignment.
+    /// Ignores poisoning, which is safe because every update is a single assignment.
     fn lock(&self) -> MutexGuard<'_, Option<Interrupted>> {
         self.0.interrupted.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -132,9 +132,9 @@ mod tests {
         pictures.keep(picture.clone(), at(7));
         let name = |purged| pictures.interrupted(purged).map(|picture| picture.name);
         assert_eq!([name(None), name(Some(at(7)))], [Some(picture.name); 2]);
-        assert_eq!(name(Some(at(8))), None, "an entry that follows it is gone");
+        assert_eq!(name(Some(at(8))), None, "next entry was purged");
 
-        // Interrupted once more, it is kept from then on.
+        // A second interruption restarts the window.
         sleep(KEPT_FOR / 2).await;
         pictures.keep(picture.clone(), at(7));
         sleep(KEPT_FOR * 3 / 4).await;

@@ -1,7 +1,7 @@
-//! The urgent lane to one member: requests that pair with replies by id, many in flight.
+//! Control lane to a peer: concurrent requests, matched to their replies by ID.
 //!
-//! The lane is always connected or trying to be, whether there is something to say or not: it tells
-//! whether the member is there, and a vote does not wait for a handshake.
+//! The lane stays connected, or keeps redialing, even when idle. It thereby tracks the peer's
+//! liveness, and vote requests never wait for a handshake.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,27 +21,27 @@ use super::{
 use crate::raft::message::{Message, Reply, Request};
 use base::{sync::watch, telemetry::Histogram};
 
-/// Requests that wait for the connection. Callers beyond that wait within their own time limits.
+/// Capacity of the request queue. When it is full, callers block until their own timeouts.
 pub(super) const QUEUED_REQUESTS: usize = 1024;
 
-/// Requests without a reply on one connection. The other side runs as many handlers at once and
-/// fails what goes beyond, so both sides of a connection must have the same number.
+/// Maximum in-flight requests per connection. The receiver runs this many handlers concurrently and
+/// fails any excess, so both sides must use the same value.
 pub(super) const OPEN_REQUESTS: usize = 4096;
 
-/// The other side is asked for a sign of life after this many quarters of the time after which a
-/// silent connection counts as dead. Its answer waits for no disk, so it measures the round trip.
+/// Ticks between pings; a tick is a quarter of the idle timeout. A pong never waits for disk I/O,
+/// so pings also measure the round-trip time.
 pub(super) const PING_AFTER: u32 = 2;
-/// Silent ticks after which a connection counts as dead. Counted, not timed: when this process
-/// itself was stopped for a while, what the other side sent meanwhile is read first.
+/// Idle ticks after which a connection is considered dead. Counting ticks instead of elapsed time
+/// lets a process that was paused read its pending input before it times out.
 const DEAD_AFTER: u32 = 5;
 
-/// Failed dials after which a member is looked for at other addresses than the listed ones.
+/// Failed dials after which fallback addresses are tried in addition to the listed ones.
 const SEARCH_AFTER: u32 = 3;
 
-/// How long a member is away before the log says why: a restart is no news.
+/// Downtime before dial failures are logged, so that a plain restart causes no warning.
 const TELL_AFTER: Duration = Duration::from_secs(2);
 
-/// A request with the way back to its caller.
+/// A queued request and its reply channel.
 pub(super) struct Pending {
     pub(super) request: Request,
     pub(super) answer: oneshot::Sender<Result<Reply, PeerError>>,
@@ -49,7 +49,7 @@ pub(super) struct Pending {
 
 impl Pending {
     fn fail(self, error: PeerError) {
-        let _ = self.answer.send(Err(error)); // who asked may have given up
+        let _ = self.answer.send(Err(error)); // the caller may be gone
     }
 }
 
@@ -60,14 +60,14 @@ pub(super) struct Lane {
     pub(super) backoff: Backoff,
     pub(super) patience: Patience,
     pub(super) round_trips: RoundTrips,
-    /// Tells the replication lane that the member is there.
+    /// Notifies the replication lane that the peer is reachable.
     pub(super) reached: Arc<Notify>,
-    /// Shared by the lanes to all members.
+    /// Notified on each new connection. Shared by the lanes of all peers.
     pub(super) established: Arc<Notify>,
 }
 
 impl Lane {
-    /// Runs until every sender of requests is gone.
+    /// Runs until all request senders are dropped.
     pub(super) async fn run(mut self) {
         let (mut trouble, mut failures) = (Trouble::default(), 0);
         while !self.queue.is_closed() {
@@ -76,7 +76,7 @@ impl Lane {
                     trouble.is_over();
                     failures = 0;
                     info!(member = %self.dialer.target, "connected");
-                    // etcd's words, which start scripts such as Bitnami's wait for.
+                    // Matches etcd's log line, which startup scripts such as Bitnami's wait for.
                     info!(
                         local_member_id = %self.dialer.identity.member,
                         remote_peer_id = %self.dialer.target,
@@ -105,7 +105,7 @@ impl Lane {
         }
     }
 
-    /// While the member is known to be down, requests fail at once instead of waiting for the dial.
+    /// Dials the peer. If the link is known to be down, requests fail fast in the meantime.
     async fn dial(&mut self, search: bool) -> Result<Wire, PeerError> {
         let down = self.link.borrow().error();
         let dialer = &self.dialer;
@@ -136,7 +136,7 @@ impl Lane {
         }
     }
 
-    /// Serves one connection until it ends; why it ended.
+    /// Serves a connection until it closes, and returns the cause.
     async fn converse(&mut self, wire: Wire) -> wire::Error {
         let Wire { mut reader, mut writer } = wire;
         let round_trip = self.dialer.meter.round_trip.clone();
@@ -188,14 +188,14 @@ impl Lane {
             }
         };
         for asked in open.answers.into_values() {
-            let _ = asked.answer.send(Err(PeerError::Disconnected)); // who asked may have given up
+            let _ = asked.answer.send(Err(PeerError::Disconnected)); // the caller may be gone
         }
         end
     }
 }
 
-/// Fails all requests until no more can come. For a member that is not known to be down, they stay
-/// queued instead.
+/// Fails every request with `down` until the queue closes. If `down` is `None`, leaves requests
+/// queued and never returns.
 async fn refuse_all(queue: &mut mpsc::Receiver<Pending>, down: Option<PeerError>) {
     let Some(error) = down else { return std::future::pending().await };
     while let Some(pending) = queue.recv().await {
@@ -203,8 +203,8 @@ async fn refuse_all(queue: &mut mpsc::Receiver<Pending>, down: Option<PeerError>
     }
 }
 
-/// Whether the state of the link changed: one failed dial after another is no news unless the
-/// reason differs.
+/// Marks the link as down and returns whether its state changed. Repeating the same error is not a
+/// change.
 fn note_failure(link: &mut Link, error: &PeerError) -> bool {
     let since = match link {
         Link::Down { error: known, .. } if known == error => return false,
@@ -215,8 +215,8 @@ fn note_failure(link: &mut Link, error: &PeerError) -> bool {
     true
 }
 
-/// Requests on one connection that have no reply yet; when it ends they fail in order, the same in
-/// every run of a simulation.
+/// In-flight requests on a connection. The map is ordered so that a disconnect fails them in a
+/// deterministic order in simulations.
 struct Open {
     answers: BTreeMap<u64, Asked>,
     next_id: u64,
@@ -225,7 +225,7 @@ struct Open {
 
 struct Asked {
     answer: oneshot::Sender<Result<Reply, PeerError>>,
-    /// When it was sent, if the other side answers such a request as soon as it comes.
+    /// Send time, set only for requests that the peer handles immediately.
     at: Option<Instant>,
 }
 
@@ -236,7 +236,7 @@ impl Open {
 
     fn ask(&mut self, pending: Pending, writer: &mut Writer) {
         if pending.answer.is_closed() {
-            return; // gave up while it was queued
+            return; // cancelled while queued
         }
         let at = is_prompt(&pending.request).then(Instant::now);
         writer.put(self.next_id, &Message::Request(pending.request));
@@ -247,11 +247,11 @@ impl Open {
     fn answer(&mut self, id: u64, reply: Reply) {
         if let Some(Asked { answer, at }) = self.answers.remove(&id) {
             self.returned(at);
-            let _ = answer.send(Ok(reply)); // who asked may have given up
+            let _ = answer.send(Ok(reply)); // the caller may be gone
         }
     }
 
-    /// The answer to what was sent at that time has come.
+    /// Records the round-trip time of a message sent at `sent`.
     fn returned(&self, sent: Option<Instant>) {
         if let Some(sent) = sent {
             self.round_trip.observe(sent.elapsed());
@@ -259,7 +259,7 @@ impl Open {
     }
 }
 
-/// Whether the answer takes no longer than the round trip: heartbeats and the like.
+/// Returns whether the reply takes only a network round trip, as for heartbeats.
 fn is_prompt(request: &Request) -> bool {
     match request {
         Request::Append(_) | Request::Confirm(_) => true,

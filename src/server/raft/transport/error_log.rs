@@ -1,4 +1,4 @@
-//! Saying why a member can't be reached, or is not let in: once for each reason, and then seldom.
+//! Deduplicated logging of peer connection failures and rejections.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,20 +8,20 @@ use tracing::{debug, warn};
 use super::PeerError;
 use base::types::MemberId;
 
-/// How long before a reason that lasts is logged again.
+/// Interval after which a persistent failure is logged again.
 const AGAIN: Duration = Duration::from_secs(600);
 
-/// Reasons that are remembered; there are few.
+/// Maximum number of remembered reasons. In practice there are few.
 const REASONS_MAX: usize = 100;
 
-/// By how much of its text a reason is remembered: the other side may choose how long that is.
+/// Length to which a remembered reason is truncated, since the peer controls the text.
 const REASON_CHARS_MAX: usize = 2000;
 
-/// What the time of day follows in the words about a certificate that is not valid now.
+/// Precedes the current time in errors about expired or not yet valid certificates.
 const BEFORE_TIME: &str = "current time ";
 
-/// What has been logged lately, the oldest first: about reaching one member, or about those who
-/// were not let in.
+/// Recently logged reasons, oldest first. An instance covers either dialing one member or rejecting
+/// incoming connections.
 #[derive(Default)]
 pub(super) struct Trouble(VecDeque<(Instant, String)>);
 
@@ -32,12 +32,12 @@ impl Trouble {
             PeerError::Refused(refused) | PeerError::Unrecognised(refused) => {
                 Some(refused.url.to_string())
             }
-            _ => None, // the reason names the address, if there was one
+            _ => None, // the reason already includes any address
         };
         if !self.is_due(&format!("{url:?} {reason}")) {
-            debug!(remote_peer_id = %member, url, error = reason, "still no connection");
+            debug!(remote_peer_id = %member, url, error = reason, "peer is still unreachable");
         } else if let PeerError::Refused(refusal) = error {
-            warn!(by = %member, url, %refusal, "another member does not let this one in");
+            warn!(by = %member, url, %refusal, "connection rejected by peer");
         } else {
             warn!(
                 remote_peer_id = %member, url, error = reason,
@@ -46,12 +46,12 @@ impl Trouble {
         }
     }
 
-    /// The member has been reached: any later reason is news.
+    /// Clears the history after a successful connection, so that the next failure is logged.
     pub(super) fn is_over(&mut self) {
         self.0.clear();
     }
 
-    /// Whether to log the reason now; it counts as logged then.
+    /// Returns whether `reason` should be logged now, and if so records it as logged.
     pub(super) fn is_due(&mut self, reason: &str) -> bool {
         let (now, reason) = (Instant::now(), lasting(reason));
         self.0.retain(|(told, _)| now - *told < AGAIN);
@@ -66,7 +66,7 @@ impl Trouble {
     }
 }
 
-/// The text without the time of day, which would make another reason of it at each attempt.
+/// Strips the current time from `reason`, which would otherwise differ on every attempt.
 fn lasting(reason: &str) -> String {
     let mut parts = reason.split(BEFORE_TIME);
     let first = parts.next();

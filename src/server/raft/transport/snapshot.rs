@@ -1,4 +1,4 @@
-//! Sending a snapshot to one member: a connection of its own, for as long as it takes.
+//! Snapshot sender. Each transfer uses a dedicated connection and has no overall deadline.
 
 use std::{io, pin::pin, time::Duration};
 
@@ -15,23 +15,23 @@ use crate::raft::message::{
     Message, Reply, SnapshotEnd, SnapshotHeld, SnapshotPart, SnapshotReply, SnapshotStart,
 };
 
-/// How long the sender waits for the other side to take the next chunk. Writing one to a busy disk
-/// takes far less.
+/// Timeout for the receiver to accept the next chunk. Writing a chunk takes far less, even on a
+/// busy disk.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the other side may take to verify and open what it received.
+/// Timeout for the receiver to verify and open the snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Beats without a word after which either side gives up. Each says four times in `dead_after` that
-/// it is there, whatever its disk does: a network may fail in one direction only. A snapshot has
-/// cost much, so its connection is given more time than others. Counted, not timed: see the urgent
-/// lane.
+/// Number of missed keepalives after which either side aborts the transfer. Both sides send 4 per
+/// `dead_after` regardless of disk progress, because a network can fail in one direction only.
+/// Snapshots are expensive, so the limit is higher than on other connections. As on the control
+/// lane, ticks are counted rather than elapsed time.
 const SILENT_BEATS: u32 = 16;
 
-/// The sender's name for a snapshot, 0 for none, and its beginning.
+/// The sender's ID for a snapshot (0 for none) and the start message.
 type Named = (u64, SnapshotStart);
 
-/// Sends all of it that the other side lacks, and waits for the reply.
+/// Sends the part of the snapshot that the receiver lacks and waits for the reply.
 pub(super) async fn send<S>(
     dialer: &Dialer,
     (name, start): Named,
@@ -64,14 +64,14 @@ where
         _ => match first_answer(&mut reader, terms.dead_after).await? {
             Message::Snapshot(SnapshotPart::Held(held)) => held,
             Message::Reply(Reply::Failed(failed)) => return Err(PeerError::Failed(failed)),
-            // An older release says only that it is there, and holds nothing.
+            // An older release cannot resume and only sends a keepalive.
             _ => SnapshotHeld::default(),
         },
     };
     let chunks = chunks(held);
     let mut reply = pin!(read_reply(&mut reader, terms.dead_after));
     tokio::select! {
-        // A reply before the end says that the other side gave up.
+        // An early reply means that the receiver aborted.
         reply = &mut reply => return reply,
         sent = send_parts(&mut writer, terms, chunks) => sent?,
     }
@@ -149,7 +149,7 @@ async fn read_reply(reader: &mut Reader, dead_after: Duration) -> Result<Snapsho
     Err(PeerError::Disconnected)
 }
 
-/// The next message of the other side, with the id of its frame. Silence for too long is an error.
+/// Returns the peer's next message and its frame ID. Fails after too many missed keepalives.
 pub(super) async fn next(
     reader: &mut Reader,
     beats: &mut Interval,
@@ -221,7 +221,7 @@ mod tests {
         };
         let sending = send_over(near, TERMS, start(), |_| Box::pin(slow));
         let beats = tokio::select! {
-            sent = sending => panic!("no reply was given: {sent:?}"),
+            sent = sending => panic!("unexpected reply: {sent:?}"),
             beats = heard => beats,
         };
         assert!((235..=245).contains(&beats), "{beats} in a minute");
@@ -243,12 +243,12 @@ mod tests {
         };
         let sent = tokio::select! {
             sent = send_over(near, TERMS, start(), |_| chunks(0)) => sent,
-            () = install => unreachable!("it goes on waiting"),
+            () = install => unreachable!("receiver never returns"),
         };
         assert_eq!(sent, Ok(SnapshotReply { vote: VOTE }));
     }
 
-    /// A sender that asks is told what is held; an older release only says that it is there.
+    /// The receiver reports its resume point; an older release only sends a keepalive.
     #[tokio::test(start_paused = true)]
     async fn only_what_the_receiver_lacks_is_sent() {
         let held = SnapshotHeld { checksum: 7, last_key: Bytes::from_static(b"k") };

@@ -1,4 +1,4 @@
-//! Members on loopback that talk to each other.
+//! Transport tests between members on loopback.
 
 mod logging;
 mod port;
@@ -32,7 +32,7 @@ use base::{
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 const DEAD_AFTER: Duration = Duration::from_millis(300);
-/// Long enough for anything that is meant to happen.
+/// Generous timeout for operations that are expected to complete.
 const LONG: Duration = Duration::from_secs(20);
 
 const VOTE: Vote = Vote { term: 1, node: 1, committed: true };
@@ -41,7 +41,7 @@ fn log_id(index: u64) -> LogId {
     LogId { term: 1, node: 1, index }
 }
 
-/// One entry at `index` with a payload of that size.
+/// Returns a request with a single entry at `index`.
 fn append_request(index: u64, payload_bytes: usize) -> AppendRequest {
     let entry = Entry {
         id: log_id(index),
@@ -51,7 +51,7 @@ fn append_request(index: u64, payload_bytes: usize) -> AppendRequest {
     AppendRequest { vote: VOTE, prev: None, entries: vec![entry], commit: None, traces: vec![] }
 }
 
-/// Lets in members 1 to 99 whose incarnation is ten times their id, unless they were removed.
+/// Admits members 1 to 99 whose incarnation is 10 times their ID, unless they were removed.
 #[derive(Default)]
 struct TestGate {
     removed: Mutex<HashSet<MemberId>>,
@@ -73,18 +73,18 @@ impl Gate for TestGate {
     }
 }
 
-/// Does what requests tell it to do.
+/// Handler whose behaviour is selected by the content of each request.
 struct TestHandler {
-    /// One permit lets the append stream answer one request.
+    /// Each permit lets the append stream respond to one request.
     append_permits: Semaphore,
-    /// Entries that reached the append stream, and their payload bytes.
+    /// Entries and payload bytes received on the append stream.
     appends_seen: AtomicU64,
     bytes_seen: AtomicU64,
-    /// What came of each snapshot: its bytes, or what went wrong.
+    /// Outcome of each received snapshot.
     snapshots: mpsc::Sender<Result<Vec<u8>, SnapshotError>>,
 }
 
-/// The append stream answers requests for this index in a special way.
+/// Log indexes that trigger special responses from the append stream.
 const CONFLICT_AT: u64 = 1_000_001;
 const FAIL_AT: u64 = 1_000_002;
 const END_AT: u64 = 1_000_003;
@@ -192,7 +192,7 @@ impl Handler for TestHandler {
     }
 }
 
-/// One member, listening.
+/// A listening member.
 struct Node {
     id: MemberId,
     peers: Peers,
@@ -237,12 +237,12 @@ impl Node {
         self.peers.set_addresses(other.id, vec![other.url.clone()]);
     }
 
-    /// What is said of it to whoever dialled it when one of the two won't talk to the other.
+    /// Returns the error that a dialer of this node gets when either side rejects the handshake.
     fn refused(&self, refusal: Refusal) -> RefusedAt {
         RefusedAt { refusal, url: self.url.clone() }
     }
 
-    /// Calls and expects the request back.
+    /// Sends a call and asserts that it is echoed.
     #[track_caller]
     fn echo(&self, to: &Node) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -254,14 +254,14 @@ impl Node {
     }
 }
 
-/// Two members; the first knows where the second is.
+/// Starts two members. Only the first knows the other's address.
 async fn pair() -> (Node, Node) {
     let (one, two) = (Node::start(1).await, Node::start(2).await);
     one.meet(&two);
     (one, two)
 }
 
-/// Waits until it is true, for as long as a slow machine may need.
+/// Polls until `condition` holds, with a timeout that allows for slow machines.
 #[track_caller]
 fn eventually(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
@@ -271,6 +271,6 @@ fn eventually(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         });
-        waited.await.unwrap_or_else(|_| panic!("waited in vain at {caller}"));
+        waited.await.unwrap_or_else(|_| panic!("timed out waiting at {caller}"));
     }
 }

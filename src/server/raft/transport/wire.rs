@@ -1,4 +1,4 @@
-//! The two halves of an established connection: messages in, messages out.
+//! Framed reader and writer for an established peer connection.
 
 use std::{io, time::Duration};
 
@@ -16,19 +16,19 @@ use crate::raft::{
 };
 use base::{network::Stream, telemetry::PeerMeter};
 
-/// Bytes gathered for one write. More does not make writing cheaper, and what has been gathered
-/// can't be overtaken.
+/// Bytes to coalesce into one write. Larger writes are no cheaper, and later messages cannot
+/// overtake buffered ones.
 const GATHERED_BYTES: usize = 256 << 10;
 
-/// A buffer that a huge message made larger than this is given back.
+/// A write buffer that has grown beyond this size is freed once drained.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
-/// What all connections of a member have in common.
+/// Configuration shared by all peer connections of a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub(super) group: u32,
     pub(super) payload_bytes_max: usize,
-    /// A silent connection counts as dead after about this time.
+    /// Approximate idle time after which a connection is considered dead.
     pub(super) dead_after: Duration,
 }
 
@@ -36,17 +36,17 @@ pub(super) fn quarter(whole: Duration) -> Duration {
     (whole / 4).max(Duration::from_millis(1))
 }
 
-/// Ticks four times in `whole`. One that comes late moves those after it.
+/// Returns a ticker that fires 4 times per `period`. A late tick delays the following ones.
 pub(super) fn quarters(whole: Duration) -> Interval {
     let mut ticks = interval(quarter(whole));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
 
-/// Why a connection is over.
+/// The reason a connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("the other side closed it")]
+    #[error("connection closed by peer")]
     Closed,
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -54,13 +54,13 @@ pub(super) enum Error {
     Frame(#[from] frame::Error),
     #[error("{0}")]
     Message(#[from] message::Error),
-    #[error("a message for Raft group {0}, which is not here")]
+    #[error("message for unknown Raft group {0}")]
     Group(u32),
-    #[error("a message that has no place on this lane, of kind {0}")]
+    #[error("unexpected message kind {0} on this lane")]
     Misplaced(u8),
-    #[error("more requests than the window allows")]
+    #[error("request window exceeded")]
     Window,
-    #[error("nothing is heard of the other side")]
+    #[error("peer is unresponsive")]
     Silent,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    /// `received` has been read from the stream already.
+    /// Wraps `stream`. `received` holds any bytes already read from it.
     pub(super) fn new(stream: Stream, received: BytesMut, terms: Terms) -> Wire {
         let (read, write) = tokio::io::split(stream);
         let decoder = Decoder::new(received, terms.payload_bytes_max);
@@ -89,13 +89,13 @@ impl Wire {
         }
     }
 
-    /// The other side has said that it speaks this format.
+    /// Sets the format that the peer announced in the handshake.
     pub(super) fn speaking(mut self, format: u16) -> Wire {
         self.writer.format = format;
         self
     }
 
-    /// Counts what goes over it from now on as that member's.
+    /// Attributes further traffic to the metrics of `peer`.
     pub(super) fn metered(mut self, peer: &PeerMeter) -> Wire {
         self.reader.bytes = peer.received_bytes.clone();
         self.writer.bytes = peer.sent_bytes.clone();
@@ -111,7 +111,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// The next message with the id of its frame. Dropping the future loses nothing.
+    /// Returns the next message and its frame ID. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<(u64, Message), Error> {
         loop {
             if let Some(frame) = self.decoder.decode()? {
@@ -130,31 +130,31 @@ impl Reader {
 
 pub(super) struct Writer {
     write: WriteHalf<Stream>,
-    /// Encoded and not written.
+    /// Encoded frames not yet written.
     out: BytesMut,
     group: u32,
-    /// Written, but perhaps still in a buffer of the stream (TLS has one).
+    /// Written bytes may still be buffered in the stream, as with TLS.
     unflushed: bool,
-    /// The last write took only a part.
+    /// The last write was partial.
     held_up: bool,
     advanced: bool,
-    /// What the other side is known to speak.
+    /// The format that the peer is known to support.
     format: u16,
     bytes: Counter,
 }
 
 impl Writer {
-    /// Whether the other side understands traces.
+    /// Returns whether the peer accepts trace contexts.
     pub(super) fn takes_traces(&self) -> bool {
         self.format >= FORMAT_TRACED
     }
 
-    /// Encodes the message, to be written by the next `drain`.
+    /// Buffers a message for the next `drain`.
     pub(super) fn put(&mut self, id: u64, message: &Message) {
         frame::encode(&mut self.out, self.group, message.kind(), id, |out| message.encode(out));
     }
 
-    /// Enough has been gathered when this is false: drain before putting more.
+    /// Returns `false` once the buffer should be drained before adding more messages.
     pub(super) fn has_room(&self) -> bool {
         self.out.len() < GATHERED_BYTES
     }
@@ -163,8 +163,8 @@ impl Writer {
         !self.out.is_empty() || self.unflushed
     }
 
-    /// Writes all that was put, in as few writes as the stream allows. Dropping the future loses
-    /// nothing: the next call goes on.
+    /// Writes all buffered messages in as few writes as possible. Cancel safe: the next call
+    /// resumes.
     pub(super) async fn drain(&mut self) -> io::Result<()> {
         while !self.out.is_empty() {
             self.unflushed = true;
@@ -185,13 +185,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the other side has taken bytes since the last call: a write was held up, which means
-    /// that the buffers between here and there were full, and then another one succeeded.
+    /// Returns whether the peer has consumed data since the last call. That is inferred when a
+    /// partial write, which means the socket buffers were full, is followed by a successful one.
     pub(super) fn take_advanced(&mut self) -> bool {
         std::mem::take(&mut self.advanced)
     }
 
-    /// Drains, and tells the other side that nothing follows.
+    /// Drains the buffer and shuts down the write half.
     pub(super) async fn finish(mut self) -> io::Result<()> {
         self.drain().await?;
         self.write.shutdown().await

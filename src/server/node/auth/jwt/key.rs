@@ -1,4 +1,4 @@
-//! Keys that tokens are signed and checked with, from the files that etcd reads.
+//! JWT signing and verification keys, in the file formats that etcd accepts.
 
 use std::{fmt, path::PathBuf};
 
@@ -15,7 +15,7 @@ use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use super::{Error, Files};
 use base::tls::{self, KeyKind};
 
-/// An algorithm by which tokens are signed.
+/// A JWT signing algorithm.
 #[derive(Clone, Copy)]
 pub(super) struct Method {
     name: &'static str,
@@ -58,7 +58,7 @@ const METHODS: &[Method] = &[
     Method { name: "EdDSA", family: Family::Ed25519 },
 ];
 
-/// Methods that etcd takes, but whose tokens anyone can forge.
+/// Methods that etcd accepts but that let anyone forge tokens.
 const NOT_SUPPORTED: &[&str] = &["none"];
 
 const fn hmac(name: &'static str, algorithm: hmac::Algorithm) -> Method {
@@ -104,7 +104,7 @@ impl fmt::Debug for Method {
 pub(super) enum Key {
     Secret(hmac::Key),
     Pair {
-        /// `None` for a member that only checks tokens.
+        /// `None` if this member only verifies tokens.
         private: Option<Private>,
         public: Vec<u8>,
         verify: &'static dyn VerificationAlgorithm,
@@ -117,7 +117,7 @@ pub(super) enum Private {
     Ed25519(Ed25519KeyPair),
 }
 
-/// Says nothing of the key.
+/// Omits the key material.
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key")
@@ -128,7 +128,7 @@ impl Key {
     pub(super) fn load(method: Method, files: &Files) -> Result<Key, Error> {
         let read = |path: &Option<PathBuf>| {
             let Some(path) = path else { return Ok(None) };
-            // Each byte of an HMAC key counts.
+            // An HMAC key is used verbatim.
             let is_raw = matches!(method.family, Family::Hmac(_));
             match if is_raw {
                 base::small_file::read(path)
@@ -183,7 +183,7 @@ impl Key {
         }
     }
 
-    /// `None` if the signature is malformed or does not match.
+    /// Returns `None` if the signature is malformed or does not match.
     pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> Option<()> {
         match self {
             Key::Secret(key) => hmac::verify(key, message, signature).ok(),

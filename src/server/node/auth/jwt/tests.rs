@@ -1,4 +1,4 @@
-//! Tokens of every algorithm, and what is wrong with others.
+//! Tests of JWT signing and verification with every algorithm.
 
 use super::*;
 
@@ -40,7 +40,7 @@ fn a_signed_token_names_its_user() {
             assert_eq!(jwt.verify(&token), Some(("u".to_owned(), 7)), "{method}");
             let soon = unix_now() + TTL / 2;
             assert!(jwt.verify_at(&token, soon).is_some(), "{method}");
-            assert_eq!(jwt.verify_at(&token, unix_now() + TTL * 2), None, "{method}: its end");
+            assert_eq!(jwt.verify_at(&token, unix_now() + TTL * 2), None, "{method}: expired");
             if !public.is_empty() {
                 let checks_only = load(method, "", public);
                 assert_eq!(checks_only.sign("u", 7), None);
@@ -60,7 +60,7 @@ fn what_is_not_signed_by_this_key_and_method_is_refused() {
         assert_eq!(other.verify(&token), None);
         assert_eq!(jwt.verify(&other.sign("u", 7).unwrap()), None);
     }
-    // Signed with the public key as if it were a secret, and not signed at all.
+    // Algorithm confusion (the public key as HMAC secret), and unsigned tokens.
     let forged = load("HS256", "rsa.crt", "").sign("root", 7).unwrap();
     let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#);
     let of_another = encode(&json!({ "username": "root", "revision": 7 }));

@@ -1,31 +1,32 @@
-//! Which members' data differs from the others', by what each of them says: etcd's rules.
+//! etcd's rules for identifying corrupt members from their hashes.
 
 use std::collections::BTreeMap;
 
 use base::types::MemberId;
 
-/// What a member said of itself.
+/// A member's HashKV result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hash {
     pub(super) hash: u32,
-    /// Its newest revision when it answered.
+    /// The member's current revision when it responded.
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
 }
 
-/// What the leader found in its own store.
+/// The leader's own hashes, taken before and after polling its peers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Own {
     pub(super) member: MemberId,
-    /// At the revision that the others were asked about.
+    /// At the revision requested from the peers.
     pub(super) before: Hash,
-    /// After the others had answered, and all that they could have had by then was applied.
+    /// After the leader has applied everything that the peers could have had when they responded.
     pub(super) after: Hash,
-    /// The revision that `after` is about.
+    /// The revision that `after` was hashed at.
     pub(super) after_at: i64,
 }
 
-/// The first member that is to blame, and why. `None` when nothing contradicts the leader.
+/// Returns the first corrupt member and the reason, or `None` if all are consistent with the
+/// leader.
 pub(super) fn of_everything(
     own: &Own,
     others: &[(MemberId, Hash)],
@@ -50,18 +51,18 @@ pub(super) fn of_everything(
     })
 }
 
-/// The outcome of comparing the hashes that one compaction has left.
+/// The result of a compact hash check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// All members have the same hash.
     Same,
-    /// No two differ, but not all could be compared.
+    /// No mismatch was found, but some members could not be compared.
     Unsure { checked: usize },
-    /// These members differ from the majority; 0 when there is no majority.
+    /// The members that differ from the majority, or member ID 0 if there is no majority.
     Different(Vec<MemberId>),
 }
 
-/// `asked` counts the other members, including those that gave no answer.
+/// Compares the hashes of one compaction. `peers` includes those that did not respond.
 pub(super) fn of_compaction(
     leader: MemberId,
     own: Hash,
@@ -112,7 +113,7 @@ mod tests {
         check(same, &[same, same], None);
         check(same, &[], None);
         check(hash(8, 20, 5), &[same], Some(1));
-        // Something happened in between.
+        // The store changed between the leader's two hashes.
         check(hash(8, 21, 5), &[same], None);
         check(hash(8, 21, 9), &[hash(9, 21, 9)], None);
         check(same, &[hash(7, 21, 5)], Some(2));
@@ -138,7 +139,7 @@ mod tests {
         check(&[(7, 5), (9, 5)], 2, different(&[3]));
         check(&[(9, 5), (9, 5)], 2, different(&[1]));
         check(&[(8, 5), (9, 5)], 2, different(&[0]));
-        // With two members there is no telling which one is right.
+        // Two members cannot form a majority against each other.
         check(&[(9, 5)], 1, different(&[0]));
         check(&[(9, 5)], 2, different(&[0]));
         check(&[(7, 5), (8, 5), (7, 5), (9, 5)], 4, different(&[3, 5]));

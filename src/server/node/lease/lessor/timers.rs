@@ -1,4 +1,4 @@
-//! The lease timers of one term of leadership, and the checkpoints that they call for.
+//! Lease timers for one leadership term, and selection of due checkpoints.
 
 use std::{
     collections::BTreeSet,
@@ -12,30 +12,30 @@ use crate::{
 };
 use base::types::LeaseId;
 
-/// How often all leases are looked through for checkpoints. A leader that dies within this and a
-/// second has told no other member of the time that it counted.
+/// Interval between scans of all leases for checkpoints. A leader that fails within this time plus
+/// 1 s has checkpointed none of the time that it counted.
 const CHECKPOINT_TURN: Duration = Duration::from_millis(500);
 
-/// Leases in one checkpoint command.
+/// Maximum leases per checkpoint command.
 const CHECKPOINT_MAX: usize = 1000;
 
-/// Exists while this member leads.
+/// Lease expiry state, held only by the leader.
 pub(super) struct Timers {
     pub(super) queue: ExpiryQueue,
-    /// Term in which this member leads; timers of another term are of no use.
+    /// The leadership term. The timers are invalid in any other.
     pub(super) term: u64,
-    /// When all leases were last looked through for checkpoints.
+    /// Time of the last complete checkpoint scan.
     scanned: Instant,
-    /// Leases to be renewed of which other members may believe that less is left.
+    /// Leases whose checkpoint must be cleared before their renewal is acknowledged.
     short: BTreeSet<LeaseId>,
-    /// Index of the last checkpoint command that this leader has committed.
+    /// Index of the last checkpoint command committed by this leader.
     pub(super) last_checkpoint: u64,
     pub(super) pace: Pace,
-    /// Extra time that leases get after a time without a leader.
+    /// Time added to leases after a period without a leader.
     pub(super) extension: Duration,
-    /// Extra time that the next leader gives them, at least.
+    /// Lower bound on the extension that the next leader adds.
     pub(super) next_extension: Duration,
-    /// This member was cut off from its quorum, so no lease could be renewed.
+    /// Set after a loss of quorum, during which no lease could be renewed.
     pub(super) interrupted: bool,
 }
 
@@ -54,7 +54,8 @@ impl Timers {
         }
     }
 
-    /// These timers, if this member leads in their term.
+    /// Returns the timers if `leader_term` is their term, extending the leases after an
+    /// interruption.
     pub(super) fn in_force(&mut self, leads_in: Option<u64>, now: Instant) -> Option<&mut Timers> {
         if leads_in != Some(self.term) {
             return None;
@@ -65,8 +66,8 @@ impl Timers {
         Some(self)
     }
 
-    /// Gives a lease its full time again. `None` while other members may believe that less is left:
-    /// the lease is then noted, so that they are told.
+    /// Resets a lease to its full TTL. If other members may hold a shorter checkpoint, queues it
+    /// for clearing and returns `None`.
     fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Renewal> {
         let renewal = self.queue.renew(id, now);
         fail::fail_point!("renewed-untold", |_| Some(renewal));
@@ -77,8 +78,8 @@ impl Timers {
         (!is_short).then_some(renewal)
     }
 
-    /// Renews a lease. Returns its granted seconds, 0 if it is gone, or [`NOT_YET`]. `unapplied` is
-    /// given while applying stalls.
+    /// Renews a lease and returns its TTL, 0 if it is gone, or [`NOT_YET`]. `unapplied` is set
+    /// while the apply loop is stalled.
     pub(super) fn answer(
         &mut self,
         id: LeaseId,
@@ -96,7 +97,7 @@ impl Timers {
         }
     }
 
-    /// What other members should be told now: 0 seconds stand for the full time.
+    /// Returns the next batch of checkpoints. A TTL of 0 clears a checkpoint.
     pub(super) fn news(&mut self, now: Instant, applied: u64) -> Vec<(LeaseId, i64)> {
         let mut news = Vec::new();
         while news.len() < CHECKPOINT_MAX
@@ -104,7 +105,7 @@ impl Timers {
         {
             news.push((id, 0));
         }
-        // An earlier checkpoint that is applied late would be taken for this one.
+        // An earlier checkpoint that is applied late would be mistaken for a new one.
         if applied < self.last_checkpoint {
             return news;
         }
@@ -114,7 +115,7 @@ impl Timers {
         news
     }
 
-    /// What is worth a checkpoint now. Looks through all leases, so not at every turn.
+    /// Returns up to `max` due checkpoints. Rate-limited because it scans all leases.
     fn checkpoints(&mut self, now: Instant, max: usize) -> Vec<(LeaseId, i64)> {
         let is_due = now.duration_since(self.scanned) >= CHECKPOINT_TURN;
         if max == 0 || !is_due && self.pace == Pace::Steady {
@@ -150,7 +151,7 @@ mod tests {
         };
         assert_eq!(due(&mut timers, 9), Some(0));
         timers.interrupted = true;
-        assert_eq!(due(&mut timers, 30), Some(0), "nobody could renew it");
+        assert_eq!(due(&mut timers, 30), Some(0), "extended after interruption");
         assert_eq!(due(&mut timers, 40), Some(0));
         assert_eq!(due(&mut timers, 41), Some(1));
     }

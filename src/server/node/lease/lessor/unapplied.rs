@@ -1,8 +1,8 @@
-//! What the entries that are committed, but not yet applied by the leader, may do to leases.
+//! Effects on leases of entries that are committed but not yet applied on the leader.
 //!
-//! Applying can stall for longer than a lease lives: during a large deletion, on a slow disk, or in
-//! a RocksDB write stall. The leader still answers renewals then. Another member may already have
-//! acknowledged a revocation, so the leader reads the unapplied entries from its log.
+//! The apply loop can stall for longer than a lease's TTL: during a large delete, on a slow disk,
+//! or in a RocksDB write stall. The leader keeps serving renewals meanwhile. Another member may
+//! already have acknowledged a revoke, so the leader checks the unapplied entries in its log.
 
 use std::{collections::BTreeMap, io, ops::Range};
 
@@ -15,32 +15,32 @@ use base::{
     types::LeaseId,
 };
 
-/// Bytes of entries that are read from the log at a time.
+/// Maximum bytes per log read.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// The leases that an entry may end.
+/// The leases that an entry may revoke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ends {
     One(LeaseId),
     Any,
 }
 
-/// The committed entries that may end leases. Each entry is read once.
+/// Index of the unapplied entries that may revoke leases. Each entry is read once.
 #[derive(Debug, Default)]
 pub(super) struct Unapplied {
-    /// Index of the last entry that was read, or that was applied before it had to be.
+    /// Index of the last entry that was scanned, or skipped because it was already applied.
     read: u64,
     /// For each lease, the index of its last revocation.
     revoked: BTreeMap<LeaseId, u64>,
-    /// Index of the last entry that may end any lease; 0 if there is none.
+    /// Index of the last entry that may revoke any lease, or 0.
     ends_any: u64,
 }
 
 impl Unapplied {
-    /// Reads the entries up to `committed`, and forgets those that have been applied. Cancel safe.
+    /// Scans the entries up to `committed` and drops those that are applied. Cancel safe.
     ///
     /// # Errors
-    /// The log can't be read, or does not have all of these entries.
+    /// Fails if the log cannot be read or lacks any of these entries.
     pub(super) async fn read_to(&mut self, raft: &Raft, committed: u64) -> io::Result<()> {
         self.forget_to(raft.applied().index());
         while self.read < committed {
@@ -51,7 +51,7 @@ impl Unapplied {
         Ok(())
     }
 
-    /// Whether an entry that was read may end the lease.
+    /// Returns whether a scanned entry may revoke the lease.
     pub(super) fn may_end(&self, id: LeaseId) -> bool {
         self.ends_any > 0 || self.revoked.contains_key(&id)
     }
@@ -75,7 +75,7 @@ impl Unapplied {
     }
 }
 
-/// Reads the start of a range. Returns the last index read, and the entries that may end leases.
+/// Reads a prefix of `range`. Returns the last index read and the entries that may revoke leases.
 fn read(raft: &Raft, range: Range<u64>) -> io::Result<(u64, Vec<(u64, Ends)>)> {
     let entries = raft.log().entries(range.clone(), READ_BYTES_MAX)?;
     let last = match (entries.first(), entries.last()) {
@@ -90,7 +90,7 @@ fn read(raft: &Raft, range: Range<u64>) -> io::Result<(u64, Vec<(u64, Ends)>)> {
     Ok((last, found.collect()))
 }
 
-/// Lists every command, so that a new one does not compile without a decision here.
+/// Matches exhaustively, so that a new command does not compile until it is classified.
 fn ends(operation: &Operation) -> Option<Ends> {
     use Operation as O;
     match operation {

@@ -1,8 +1,8 @@
-//! What the leader does next for a member that joins, and when a damaged one may leave.
+//! Rules for the next step of a join, and for when a corrupt member may leave.
 //!
-//! Only a member that the leader can't reach is ever removed, and only while the others that it
-//! does reach are a quorum without it. One whose address the new member has is removed first; any
-//! other stays until the new one is in step.
+//! A member is removed only if the leader cannot reach it and the reachable voters form a quorum
+//! without it. A member with the same peer URL as the new one is removed first; any other stays
+//! until the new member has caught up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,27 +12,28 @@ use std::{
 use crate::membership::{Members, Role, Row, ids};
 use base::{network::PeerUrl, proto::care::JoinAsked, types::MemberId};
 
-pub(super) const CATCHING_UP: &str = "it is catching up";
-const CHANGING: &str = "a change of the members is under way";
+pub(super) const CATCHING_UP: &str = "the learner is catching up";
+const CHANGING: &str = "a membership change is in progress";
 const TOO_SOON: &str = "a member was replaced within --join-replace-interval";
 
-/// Election timeouts of silence after which a joining learner no longer keeps others waiting.
+/// Election timeouts after which an unreachable joining learner stops blocking other joins.
 const STALLED_ELECTIONS: u32 = 10;
 
-/// What the leader knows besides the list.
+/// The leader's view of the cluster, beyond the membership list.
 pub(super) struct Seen {
-    /// Those that it is not connected to, and for how long it has tried.
+    /// Disconnected members, and how long dials to each have been failing.
     pub(super) silent: BTreeMap<MemberId, Duration>,
     pub(super) in_step: BTreeSet<MemberId>,
-    /// Raft's.
+    /// The voters in the Raft configuration.
     pub(super) voters: BTreeSet<MemberId>,
-    /// Raft has not followed a removal yet, or is between two sets of voters.
+    /// The Raft configuration is joint, or does not reflect a removal yet.
     pub(super) is_changing: bool,
-    /// For whom a voter was removed last, and whether that is long enough ago.
+    /// The member that most recently replaced a voter.
     pub(super) replaced_for: Option<MemberId>,
+    /// Whether `--join-replace-interval` has passed since that replacement.
     pub(super) may_replace: bool,
     pub(super) election: Duration,
-    /// The silence after which a member gives way to one of its zone; 0 for never.
+    /// Downtime after which a joining member in the same zone replaces a member; 0 disables this.
     pub(super) replace_after: Duration,
 }
 
@@ -54,10 +55,10 @@ fn step(asked: &JoinAsked, members: &Members, seen: &Seen) -> Result<Step, Strin
     let urls: Vec<PeerUrl> = asked.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
     if own.0 == 0 || asked.name.is_empty() || urls.is_empty() || urls.len() < asked.peer_urls.len()
     {
-        return Err("it needs a name and valid peer URLs".to_owned());
+        return Err("a name and valid peer URLs are required".to_owned());
     }
     if members.is_removed(own) {
-        return Err("it has been removed; empty its data directory to join anew".to_owned());
+        return Err("this member has been removed; empty its data directory to rejoin".to_owned());
     }
     if members.votes(own) {
         return Ok(Step::Done);
@@ -74,7 +75,7 @@ fn step(asked: &JoinAsked, members: &Members, seen: &Seen) -> Result<Step, Strin
         return guarded(reason, former[0]);
     }
     let former_ids: Vec<MemberId> = former.iter().map(|row| MemberId(row.member.id)).collect();
-    // If a stalled learner comes back, two are joining. The one with the lower id goes first.
+    // Two learners can be joining if a stalled one returns. The lower ID goes first.
     let is_behind =
         |id: &MemberId| members.get(own).is_some() && *id > own && is_joining(members, *id);
     let behind: Vec<MemberId> = members.ids().filter(is_behind).collect();
@@ -97,13 +98,14 @@ fn step(asked: &JoinAsked, members: &Members, seen: &Seen) -> Result<Step, Strin
     }
 }
 
-/// In a release build always the reason.
+/// Returns `Err(reason)`, unless a test failpoint bypasses the guard.
 fn guarded(reason: String, _row: &Row) -> Result<Step, String> {
     fail::fail_point!("join-unguarded", |_| Ok(Step::Remove(MemberId(_row.member.id))));
     Err(reason)
 }
 
-/// Why a member with the name or the address of the new one is not to be replaced by it.
+/// Returns the reason that `row`, which shares the new member's name or peer URL, must not be
+/// replaced.
 fn refusal(
     asked: &JoinAsked,
     members: &Members,
@@ -115,41 +117,40 @@ fn refusal(
         !name.is_empty() && !["", name.as_str()].contains(&other.member.name.as_str())
     };
     if all.iter().any(is_another) {
-        Some("it has the name of one member and the peer URL of another".to_owned())
+        Some("request has the name of one member and the peer URL of another".to_owned())
     } else if seen.silent.get(&id).is_none_or(|silent| *silent < seen.election) {
-        Some(format!("member {id} has its name or its peer URL, and has not fallen silent"))
+        Some(format!("member {id} has the same name or peer URL, and is still active"))
     } else if row.incarnation.is_some() && members.role(id) != asked.role() {
-        Some(format!("member {id}, whose place it would take, has another --role"))
+        Some(format!("member {id}, which would be replaced, has another --role"))
     } else {
         None
     }
 }
 
-/// Whether a member is a learner that was added by `--join`, and is to become a voter.
+/// Returns whether `id` is a learner added by `--join` that is due to become a voter.
 fn is_joining(members: &Members, id: MemberId) -> bool {
     let Some(Row { member, incarnation }) = members.get(id) else { return false };
     let has_joined = match incarnation {
-        // One that is added by hand has no name before its first start.
+        // A manually added member has no name until its first start.
         None => !member.name.is_empty(),
         Some(_) => id == ids::member_id(&member.peer_ur_ls, "", *incarnation),
     };
     member.is_learner && has_joined && members.role(id) != Role::Read
 }
 
-/// For how long such a learner has been silent.
+/// Returns the downtime of `id` if it is an unreachable joining learner.
 fn silent_joiner(members: &Members, seen: &Seen, id: MemberId) -> Option<Duration> {
     seen.silent.get(&id).copied().filter(|_| is_joining(members, id))
 }
 
-/// A joining learner that has been silent for `--join-replace-after`.
+/// Returns a joining learner that has been unreachable for `--join-replace-after`.
 pub(super) fn dead_learner(members: &Members, seen: &Seen) -> Option<MemberId> {
     let limit = Some(seen.replace_after.max(seen.election));
     let is_dead = |id: &MemberId| silent_joiner(members, seen, *id) >= limit;
     members.ids().find(is_dead).filter(|_| !seen.replace_after.is_zero() && !seen.is_changing)
 }
 
-/// Never two at once: no other member is on its way in or out. One that has stopped on its way in
-/// keeps nobody waiting.
+/// Checks that no member outside `except` is joining or leaving. Stalled learners are ignored.
 fn alone(members: &Members, seen: &Seen, but: &[MemberId]) -> Result<(), String> {
     let is_coming = |id: &MemberId| {
         silent_joiner(members, seen, *id) < Some(seen.election * STALLED_ELECTIONS)
@@ -164,7 +165,8 @@ fn alone(members: &Members, seen: &Seen, but: &[MemberId]) -> Result<(), String>
     }
 }
 
-/// The silent member whose place one of a new name takes. It waits while that may come back.
+/// Returns the unreachable member in the same zone to replace with a member of a new name. Fails
+/// while the old member may still return.
 fn of_its_zone(
     asked: &JoinAsked,
     members: &Members,
@@ -182,7 +184,7 @@ fn of_its_zone(
     };
     match seen.silent.iter().filter(|(id, _)| is_beside(**id)).max_by_key(|(_, time)| **time) {
         Some((id, silent)) if *silent < seen.replace_after => Err(format!(
-            "{} of its zone is silent, but not yet for --join-replace-after",
+            "{} in the same zone is unreachable, but not yet for --join-replace-after",
             members.name(*id)
         )),
         found => Ok(found.map(|(id, _)| *id)),
@@ -194,15 +196,15 @@ fn remove(old: MemberId, members: &Members, seen: &Seen) -> Result<Step, String>
     let reached = rest.clone().filter(|id| !seen.silent.contains_key(id)).count();
     match members.votes(old) {
         true if reached * 2 <= rest.count() => {
-            Err("the other voters that run would be no quorum".to_owned())
+            Err("the remaining reachable voters would have no quorum".to_owned())
         }
         true if !seen.may_replace => Err(TOO_SOON.to_owned()),
         true | false => Ok(Step::Remove(old)),
     }
 }
 
-/// Whether a member may stop and come back empty: all other voters are there, and are a quorum as
-/// they are.
+/// Checks that `member` may stop and rejoin with empty data: all other voters must be reachable and
+/// form a quorum of the current configuration.
 pub(super) fn may_leave(member: MemberId, members: &Members, seen: &Seen) -> Result<(), String> {
     alone(members, seen, &[member])?;
     if !seen.voters.contains(&member) {
@@ -210,8 +212,8 @@ pub(super) fn may_leave(member: MemberId, members: &Members, seen: &Seen) -> Res
     }
     let is_away = |id: &&MemberId| **id != member && seen.silent.contains_key(id);
     match seen.voters.iter().find(is_away) {
-        _ if seen.voters.len() < 3 => Err("the others would be no quorum without it".to_owned()),
-        Some(away) => Err(format!("{} is away", members.name(*away))),
+        _ if seen.voters.len() < 3 => Err("the other voters would have no quorum".to_owned()),
+        Some(away) => Err(format!("{} is unreachable", members.name(*away))),
         None if !seen.may_replace => Err(TOO_SOON.to_owned()),
         None => Ok(()),
     }

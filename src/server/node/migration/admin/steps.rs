@@ -1,18 +1,18 @@
-//! What an order does, in sentences with the real names.
+//! Human-readable steps of each admin request, for dry runs and results.
 
 use indicatif::HumanBytes;
 
 use crate::{node::migration::cutover::Switched, state_machine::RAISED_BY};
 use base::proto::connect::{ClusterReport, Stage, Standby};
 
-/// `standby` has the prefix of a standby, which is empty for all keys.
+/// `standby` is the prefix to migrate, empty for all keys, or `None` to only monitor.
 pub(super) fn connect(
     report: &ClusterReport,
     standby: Option<&str>,
     read_only: bool,
 ) -> Vec<String> {
     let ClusterReport { name, revision, .. } = report;
-    let mut steps = vec![format!("Watch over {name} at {}.", report.endpoints.join(", "))];
+    let mut steps = vec![format!("Monitor {name} at {}.", report.endpoints.join(", "))];
     let Some(prefix) = standby else { return steps };
     if report.standby.is_none() {
         let size = HumanBytes(report.db_size.unsigned_abs());
@@ -22,12 +22,12 @@ pub(super) fn connect(
         "" => format!("Follow the revisions, leases and users of {name}, and compare HashKV."),
         _ => format!(
             "Follow and compare the keys that begin with {prefix}, with the leases and users of \
-             {name}. Pass requests about other keys on to it."
+             {name}. Forward requests for other keys to it."
         ),
     });
     steps.push(match read_only {
-        true => "Serve reads and watches, and refuse writes.".to_owned(),
-        false => format!("Serve reads and watches, and pass writes on to {name}."),
+        true => "Serve reads and watches, and reject writes.".to_owned(),
+        false => format!("Serve reads and watches, and forward writes to {name}."),
     });
     steps
 }
@@ -35,17 +35,17 @@ pub(super) fn connect(
 pub(super) fn cutover(report: &ClusterReport, ours: &[String]) -> Vec<String> {
     let (name, ours) = (&report.name, ours.join(", "));
     vec![
-        format!("Let writes wait at {ours}."),
+        format!("Pause writes at {ours}."),
         format!(
-            "Take over the last revision of {name}, {} or later, and its leases.",
+            "Sync the last revision of {name}, {} or later, and its leases.",
             report.revision
         ),
-        "Let the writes go on here.".to_owned(),
+        "Resume writes on this cluster.".to_owned(),
         match prefix(report) {
             "" => {
-                format!("Repeat each revision at {}, for a rollback.", report.endpoints.join(", "))
+                format!("Sync each revision to {}, for a rollback.", report.endpoints.join(", "))
             }
-            prefix => format!("Count the revisions of {prefix} here, apart from those of {name}."),
+            prefix => format!("Number revisions of {prefix} locally, independently of {name}."),
         },
     ]
 }
@@ -53,24 +53,24 @@ pub(super) fn cutover(report: &ClusterReport, ours: &[String]) -> Vec<String> {
 pub(super) fn rollback(report: &ClusterReport) -> Vec<String> {
     let (name, revision) = (&report.name, report.standby.as_ref().map_or(0, |it| it.revision));
     vec![
-        "Let writes wait.".to_owned(),
-        format!("Give {name} the last revision, {revision} or later, and the leases."),
+        "Pause writes.".to_owned(),
+        format!("Sync the last revision, {revision} or later, and the leases to {name}."),
         match report.standby.as_ref().is_some_and(|standby| standby.read_only) {
-            true => format!("Follow {name} as its read-only standby, and refuse writes."),
+            true => format!("Follow {name} as its read-only standby, and reject writes."),
             false => format!(
-                "Pass the writes on to {}, and follow as its standby.",
+                "Forward writes to {}, and follow as its standby.",
                 report.endpoints.join(", ")
             ),
         },
     ]
 }
 
-/// The rollback of a prefix. The source is behind by `lead` revisions.
+/// Returns the steps for rolling back a prefix while the source is `lead` revisions behind.
 pub(super) fn give_back(report: &ClusterReport, lead: i64) -> Vec<String> {
     let (name, prefix) = (&report.name, prefix(report));
     let mut steps = rollback(report);
-    steps[0] = format!("Let writes under {prefix} wait.");
-    steps[1] = format!("Write each key there at {name} that has changed since the cutover.");
+    steps[0] = format!("Pause writes under {prefix}.");
+    steps[1] = format!("Write each key that has changed since the cutover to {name}.");
     if lead > 0 {
         steps.insert(0, format!("Raise the revision of {name} by {lead} writes."));
     }
@@ -84,12 +84,12 @@ fn prefix(report: &ClusterReport) -> &str {
 pub(super) fn switched(name: &str, to: Stage, switched: &Switched) -> String {
     let (revision, waited) = (switched.revision, switched.waited.as_millis());
     let who = if to == Stage::Moved { "This cluster" } else { name };
-    format!("{who} takes the writes after revision {revision}. They waited for {waited} ms.")
+    format!("{who} accepts writes after revision {revision}. They waited for {waited} ms.")
 }
 
 pub(super) fn unchanged(name: &str, stage: Stage) -> String {
     format!(
-        "{} takes the writes already.",
+        "{} already accepts writes.",
         if stage == Stage::Moved { "This cluster" } else { name }
     )
 }
@@ -99,19 +99,19 @@ pub(super) fn delete(name: &str, standby: &Standby, is_raised: bool) -> Vec<Stri
         Stage::Watched => None,
         Stage::Copying => Some("Discard the unfinished copy.".to_owned()),
         Stage::Moved if !standby.prefix.is_empty() => {
-            Some(format!("Stop passing requests on to {name}, and rule out a rollback."))
+            Some(format!("Stop forwarding requests to {name}, and rule out a rollback."))
         }
-        Stage::Moved => Some(format!("Stop keeping {name} in step, which rules out a rollback.")),
+        Stage::Moved => Some(format!("Stop keeping {name} in sync, which rules out a rollback.")),
         _ if is_raised => Some(format!(
-            "Keep the copy as a cluster of its own, with its revision raised by {RAISED_BY} and \
-             its history compacted, so that clients list anew."
+            "Keep the copy as an independent cluster, with its revision raised by {RAISED_BY} \
+             and its history compacted, so that clients relist."
         )),
-        _ => Some("Keep the copy as a cluster of its own, which takes writes.".to_owned()),
+        _ => Some("Keep the copy as an independent cluster that accepts writes.".to_owned()),
     };
-    here.into_iter().chain([format!("Forget {name}, which keeps its data.")]).collect()
+    here.into_iter().chain([format!("Disconnect {name}, which keeps its data.")]).collect()
 }
 
-/// Why there can be no switch, and what helps. `loss` is what only the source may have.
+/// Explains a divergence and its remedy. `loss` describes data that only the source may have.
 pub(in crate::node::migration) fn apart(standby: &Standby, loss: Option<String>) -> String {
     let Standby { name, apart, .. } = standby;
     let first =
@@ -119,12 +119,12 @@ pub(in crate::node::migration) fn apart(standby: &Standby, loss: Option<String>)
     match standby.stage().follows() {
         true => format!(
             "{name} is no longer followed, and the copy is kept as it was: {apart}; `delete \
-             --force` makes the copy a cluster of its own, and only an empty Orrery can follow \
-             {name} as it is now"
+             --force` makes the copy an independent cluster, and only an empty Orrery can follow \
+             {name} in its current state"
         ),
         false => format!(
-            "{name} is out of step ({apart}); {first}restore its members from a snapshot of this \
-             cluster, and it is taken up again"
+            "{name} is out of sync ({apart}); {first}restore its members from a snapshot of this \
+             cluster to resume syncing"
         ),
     }
 }

@@ -1,13 +1,13 @@
-//! For how long a rollback tries short fences, before the one that lasts as long as it must.
+//! Limits on the short write fences that a rollback tries before a full-length one.
 
-/// Fences in which the source has come no nearer than it was: it is far away, or is written to
-/// faster than it gains.
+/// Maximum fences that do not reduce the lowest lag seen, because the source is distant or writes
+/// outpace the sync.
 const FRUITLESS_MAX: usize = 20;
 
-/// All of them, which makes about a minute.
+/// Maximum fences in total; about a minute.
 const FENCES_MAX: usize = 120;
 
-/// The short fences that have ended with the source still behind.
+/// Counts the short fences that expired with the source still behind.
 #[derive(Default)]
 pub(super) struct Fences {
     count: usize,
@@ -16,7 +16,7 @@ pub(super) struct Fences {
 }
 
 impl Fences {
-    /// Notes one that has ended `lag` revisions short, and says whether to try another.
+    /// Records a fence that expired with `lag` revisions to go, and returns whether to try another.
     pub(super) fn go_on(&mut self, lag: i64) -> bool {
         self.count += 1;
         match self.least_lag {

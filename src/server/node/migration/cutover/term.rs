@@ -1,8 +1,8 @@
-//! The term in a move between two clusters that have the same id.
+//! Term continuity in a migration between clusters with the same cluster ID.
 //!
-//! They have if both were bootstrapped with the same flags. Clients such as Patroni then take a
-//! lower term for that of a stale member. Terms under different ids are not compared, so nothing is
-//! done about them.
+//! Clusters bootstrapped with the same flags have the same ID, and clients such as Patroni then
+//! mistake a lower term for a stale member. Clients do not compare terms across IDs, so that case
+//! needs no handling.
 
 use tracing::info;
 
@@ -13,22 +13,22 @@ use crate::node::{
 use base::proto::etcdserverpb::ResponseHeader;
 
 impl Duty {
-    /// Holds an election if that is needed to reach the term in a header of the source.
+    /// Triggers an election if needed to reach the term in the source's `header`.
     ///
     /// # Errors
-    /// The term is still lower.
+    /// Fails if the local term is still lower.
     pub(crate) async fn reach_term(&self, there: &ResponseHeader) -> Result<(), Trouble> {
         if self.check_term(there).is_err() {
             let (raft, term) = (self.parts.raft.clone(), there.raft_term);
             info!(name = self.begun.name, term, "holding an election to reach the source's term");
-            // This task is dropped as soon as the member does not lead.
+            // The election drops this task, because the member briefly loses leadership.
             uncancelled(async move { raft.raise_term(term).await }).await;
         }
         self.check_term(there)
     }
 
     /// # Errors
-    /// The term would fall for a client that comes here from the source.
+    /// Fails if a client moving from the source to this cluster would see the term decrease.
     pub(crate) fn check_term(&self, there: &ResponseHeader) -> Result<(), Trouble> {
         match self.term_beside(there) {
             Some(ours) if ours < there.raft_term => Err(Trouble::Term(there.raft_term)),
@@ -36,8 +36,8 @@ impl Duty {
         }
     }
 
-    /// What to tell the operator if the term would fall for a client that goes back to the source.
-    /// etcd's API can't raise it.
+    /// Returns a warning if a client moving back to the source would see the term decrease. etcd's
+    /// API cannot raise the term.
     pub(crate) fn term_warning(&self, there: &ResponseHeader) -> Option<String> {
         let (name, theirs) = (&self.begun.name, there.raft_term);
         let ours = self.term_beside(there).filter(|ours| *ours > theirs)?;
@@ -47,7 +47,7 @@ impl Duty {
         ))
     }
 
-    /// This cluster's term, if the header has its id.
+    /// Returns the local term if `header` has this cluster's ID.
     fn term_beside(&self, there: &ResponseHeader) -> Option<u64> {
         let is_same = there.cluster_id == self.parts.identity.cluster.0;
         is_same.then(|| self.parts.raft.leadership().borrow().term)

@@ -1,4 +1,4 @@
-//! What is written at a connected cluster, by kind and by key, and how many keys each kind has.
+//! Write statistics of a source cluster by resource kind and key, and key counts per kind.
 
 use std::{
     cmp::Reverse,
@@ -19,19 +19,19 @@ use base::{
     types::{KINDS_MAX, kind_of},
 };
 
-/// Writes are counted for between this long and twice as long.
+/// Length of a counting window. Reports cover 1 to 2 windows.
 const PERIOD: Duration = Duration::from_secs(300);
 
-/// Keys whose writes are counted at a time.
+/// Maximum number of keys tracked per window.
 const KEYS_MAX: usize = 10_000;
 
-/// Keys that are reported.
+/// Number of hot keys reported.
 const HOTTEST: usize = 10;
 
 pub(crate) struct Activity {
     earlier: Option<Counts>,
     latest: Counts,
-    /// Keys by kind at the last count.
+    /// Latest key count per kind.
     pub(crate) keys: Option<BTreeMap<Bytes, i64>>,
 }
 
@@ -46,13 +46,13 @@ impl Activity {
         Activity { earlier: None, latest: Counts::new(now), keys: None }
     }
 
-    /// A put or, without a version, a deletion.
+    /// Records a put, or a delete if the version is 0.
     pub(crate) fn add(&mut self, kv: &KeyValue, now: Instant) {
         self.turn(now);
         let Counts { kinds, writes, .. } = &mut self.latest;
         let prefix = Some(kind_of(&kv.key));
         let prefix = prefix.filter(|it| kinds.len() < KINDS_MAX || kinds.contains_key(*it));
-        // Copied, or whole responses would stay in memory with them.
+        // Copy the prefix so that it does not pin the whole response buffer.
         let kind = kinds.entry(Bytes::copy_from_slice(prefix.unwrap_or_default())).or_default();
         kind.writes += 1;
         kind.bytes += (kv.key.len() + kv.value.len()) as u64;
@@ -60,7 +60,7 @@ impl Activity {
         match (writes.len() < KEYS_MAX, writes.get_mut(&kv.key)) {
             (_, Some(count)) => *count += 1,
             (true, None) => drop(writes.insert(Bytes::copy_from_slice(&kv.key), 1)),
-            // Misra and Gries: all lose one, so that the keys that are written often remain.
+            // Misra-Gries: decrement every counter, so that only frequently written keys remain.
             (false, None) => writes.retain(|_, count| {
                 *count -= 1;
                 *count > 0
@@ -108,8 +108,8 @@ impl Counts {
     }
 }
 
-/// Counts the keys of each kind, with one read for each: it tells the first key after the kind
-/// before, and how many there are from there on.
+/// Counts the keys of each kind with one range request per kind. Each returns the first key after
+/// the previous kind and the number of keys from there on.
 pub(crate) async fn count_keys(link: &Link) -> Result<BTreeMap<Bytes, i64>, source_client::Error> {
     let all = source_client::everything(0);
     let (key, range_end) = (all.key, all.range_end);
@@ -125,7 +125,7 @@ pub(crate) async fn count_keys(link: &Link) -> Result<BTreeMap<Bytes, i64>, sour
             Bytes::copy_from_slice(if asked < KINDS_MAX { kind_of(&first.key) } else { b"" });
         *counts.entry(prefix.clone()).or_default() += rest.count;
         next.key = match prefix.split_last() {
-            // A kind ends with a slash.
+            // A kind's prefix ends with a slash.
             Some((slash, before)) => [before, &[slash + 1]].concat().into(),
             None if asked < KINDS_MAX => [&first.key[..], &[0]].concat().into(),
             None => break,

@@ -1,5 +1,5 @@
-//! Clients that renew leases at the source directly. They make no revisions, and show only by a
-//! remaining time that has risen.
+//! Detection of clients that renew leases directly on the source. Renewals create no revisions and
+//! show only as an increase in remaining TTL.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -19,37 +19,37 @@ use base::{
     types::LeaseId,
 };
 
-/// A rise by less may come from the rates of the two clocks.
+/// Smaller increases may be due to clock drift.
 const MARGIN: Duration = Duration::from_millis(250);
 
-/// Time between two samples in which a renewal shows, although the source tells whole seconds.
+/// Sampling time needed to detect a renewal, given that the source reports whole seconds.
 const WINDOW: Duration = Duration::from_secs(3);
 
-/// A longer time between two samples is a gap, as with many leases or on a busy machine.
+/// Samples further apart count as a gap, which happens with many leases or under load.
 const GAP: Duration = Duration::from_secs(1);
 
-/// How long a member may take to say what it has renewed.
+/// Timeout for a member to report the renewals that it forwarded.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Seconds that a lease is taken to have at most; more would overflow an [`Instant`].
+/// TTLs are clamped to this to avoid overflowing an [`Instant`].
 const SECS_MAX: i64 = 1 << 33;
 
-/// What has been seen of the source's leases.
+/// Observed expiry times of the source's leases.
 #[derive(Clone, Default)]
 pub(crate) struct Renewals {
-    /// The source's: a new leader extends all leases.
+    /// The source's Raft term. A new leader extends all leases, which is not a renewal.
     term: u64,
-    /// By when each lease ends unless it is renewed.
+    /// Latest possible expiry of each lease, absent a renewal.
     deadlines: HashMap<i64, Instant>,
-    /// When a renewal of each was last noticed.
+    /// Time of the last detected renewal of each lease.
     noticed: HashMap<i64, Instant>,
-    /// The first and the last sample of all leases since the last gap.
+    /// Times of the first and last full sample since the last gap.
     sampled: Option<(Instant, Instant)>,
 }
 
 impl Renewals {
-    /// Takes the answer, just received, to a question that was sent at `asked`. Returns whether it
-    /// shows a renewal.
+    /// Records a just-received response to a request sent at `sent`. Returns whether it reveals a
+    /// renewal.
     pub(crate) fn observe(&mut self, asked: Instant, time: &LeaseTimeToLiveResponse) -> bool {
         let term = time.header.unwrap_or_default().raft_term;
         if std::mem::replace(&mut self.term, term) != term {
@@ -68,30 +68,31 @@ impl Renewals {
         is_renewed
     }
 
-    /// All leases have just been observed.
+    /// Records that all leases have just been sampled.
     pub(crate) fn note_sample(&mut self) {
         let (now, continued) = (Instant::now(), self.sampled.filter(|it| it.1.elapsed() <= GAP));
         self.sampled = Some((continued.map_or(now, |(first, _)| first), now));
     }
 
-    /// Whether a client that keeps renewing would have been noticed by now.
+    /// Returns whether sampling has been continuous for long enough to detect a renewing client.
     fn is_current(&self) -> bool {
         self.sampled.is_some_and(|(first, last)| last.elapsed() <= GAP && last - first >= WINDOW)
     }
 
-    /// This leader has just renewed a lease for so many seconds; `None` before it tries.
+    /// Records a renewal by this leader: `ttl` is `None` before the request, and the new TTL after
+    /// it.
     pub(crate) fn renewing(&mut self, id: i64, ttl: Option<i64>) {
         self.deadlines.remove(&id);
         self.deadlines.extend(ttl.map(|ttl| (id, after(Instant::now(), ttl))));
     }
 
-    /// Forgets the leases that are gone.
+    /// Drops the leases that no longer exist.
     pub(crate) fn retain(&mut self, exists: impl Fn(&i64) -> bool) {
         self.deadlines.retain(|id, _| exists(id));
         self.noticed.retain(|id, _| exists(id));
     }
 
-    /// The leases that were renewed within a time.
+    /// Returns the leases renewed within the last `period`.
     pub(crate) fn within(&self, time: Duration) -> Vec<i64> {
         self.noticed.iter().filter(|(_, at)| at.elapsed() < time).map(|(id, _)| *id).collect()
     }
@@ -102,7 +103,7 @@ fn after(start: Instant, secs: i64) -> Instant {
 }
 
 impl Duty {
-    /// Works on what has been seen. Nothing waits for a change of that.
+    /// Calls `f` on the renewal tracker without notifying progress watchers.
     pub(crate) fn renewals<T: Default>(&self, work: impl FnOnce(&mut Renewals) -> T) -> T {
         let mut done = T::default();
         self.progress.send_if_modified(|progress| {
@@ -112,7 +113,7 @@ impl Duty {
         done
     }
 
-    /// Refuses if a lease with keys was renewed within `quiet`, and not through this cluster.
+    /// Fails if a lease with keys was renewed directly on the source within `quiet`.
     pub(crate) async fn refuse_renewals(
         &self,
         link: &Link,
@@ -143,7 +144,8 @@ impl Duty {
         }
     }
 
-    /// Names leases by their keys; `None` if they have none here.
+    /// Returns a message that identifies leases by their keys, or `None` if they have no local
+    /// keys.
     pub(crate) async fn renewals_sentence(&self, ids: Vec<i64>) -> Result<Option<String>, Trouble> {
         let (view, mut keys) = (self.parts.reader.view(Freshness::Any).await?, Vec::new());
         for id in ids.into_iter().filter_map(LeaseId::from_wire) {

@@ -1,4 +1,4 @@
-//! Revisions at the source that have not come through this cluster, and who has written them.
+//! Detection of direct writes before cutover: source revisions that bypassed the standby.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -28,44 +28,44 @@ use base::{
     types::{KeyRange, MemberId, Revision},
 };
 
-/// Bytes of revisions that are read at once.
+/// Bytes of history per read.
 const READ_BYTES: usize = 4 << 20;
 
-/// How long a cutover waits until the source has been observed for `--quiet-for`.
+/// Maximum time that a cutover waits for the observation period to reach `--quiet-for`.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Keys that are named.
+/// Maximum number of keys listed in a message.
 const NAMED_MAX: usize = 3;
 
-/// Each API server keeps a key with its address there.
+/// Each Kubernetes API server keeps a key with its address under this prefix.
 const API_SERVERS: &[u8] = b"/registry/masterleases/";
 
-/// What members have passed on to the source.
+/// The requests that members have forwarded to the source.
 pub(crate) struct Known {
     pub(crate) revisions: HashSet<i64>,
-    /// A member that has not answered.
+    /// The name of a member that did not respond, if any.
     pub(crate) silent: Option<String>,
-    /// Whether clients have lately written keys that only the source keeps.
+    /// Whether clients have recently written unmigrated keys.
     pub(crate) forwards: bool,
-    /// Leases that were renewed; `None` unless all that have answered tell.
+    /// Leases renewed through members; `None` if any responding member cannot report them.
     pub(crate) renewed: Option<HashSet<i64>>,
 }
 
-/// Revisions of strangers.
+/// Summary of the revisions written directly to the source.
 #[derive(Default)]
 struct Strangers {
     revisions: usize,
-    /// The first key of each, and how often it is.
+    /// Number of revisions by their first key.
     keys: BTreeMap<Bytes, usize>,
 }
 
 impl Duty {
-    /// The source's revision some time ago. Waits until it has been looked at for so long.
+    /// Returns the source's revision as of `age` ago, waiting until polling covers that period.
     pub(crate) async fn revision_ago(&self, time: Duration) -> Result<i64, Trouble> {
         let observed =
             self.progress.borrow().looks.front().map_or(Duration::ZERO, |(at, _)| at.elapsed());
         if time > LOOKS_KEPT {
-            return Err(Trouble::Unobserved("it may be an hour at most".to_owned()));
+            return Err(Trouble::Unobserved("it must be an hour at most".to_owned()));
         }
         if time > observed + QUIET_WAIT_MAX {
             let why =
@@ -78,7 +78,7 @@ impl Duty {
                 if let Some(revision) = progress.borrow_and_update().revision_ago(time) {
                     return revision;
                 }
-                // The sender is this duty's own.
+                // Cannot fail: `self` owns the sender.
                 let _ = progress.changed().await;
             }
         };
@@ -86,7 +86,7 @@ impl Duty {
         timeout(limit, found).await.map_err(|_| self.behind("this standby", limit))
     }
 
-    /// Asks all members, each of which first lets the writes end that it has under way.
+    /// Collects the forwarded requests from all members. Each drains its in-flight writes first.
     pub(crate) async fn passed(&self, asked: Passed, limit: Duration) -> Known {
         let members = self.parts.members.borrow().clone();
         let serves = |id: MemberId| members.role(id) != Role::Witness;
@@ -119,8 +119,8 @@ impl Duty {
         known
     }
 
-    /// Refuses if a revision after `after` is not known, and can no longer be examined. A short
-    /// `quiet` is meant to find clients that write all the time, whom later revisions show too.
+    /// Fails if a revision after `after` was not forwarded and is already compacted. Skipped for a
+    /// short `quiet`, which targets continuous writers that later revisions reveal anyway.
     pub(crate) async fn refuse_compacted(
         &self,
         after: i64,
@@ -136,8 +136,8 @@ impl Duty {
         }
     }
 
-    /// Refuses if a revision after `after`, up to `last`, is neither known nor the end of a lease.
-    /// `leases` are those that the source has had since.
+    /// Fails if a revision in `(after, last]` is neither forwarded nor a lease expiry. `leases` are
+    /// the source's leases, listed after `last`.
     pub(crate) async fn refuse_strangers(
         &self,
         (after, last): (i64, i64),
@@ -164,7 +164,7 @@ impl Strangers {
     ) -> Result<Strangers, mvcc::Error> {
         let (mut strangers, all) = (Strangers::default(), [KeyRange::From(Bytes::new())]);
         let floor = view.keys().floor().map_or(0, Revision::get);
-        let mut from = Revision::from_wire(after.max(floor) + 1).expect("it is positive");
+        let mut from = Revision::from_wire(after.max(floor) + 1).expect("revision > 0");
         while from.get() <= last.min(view.keys().revision().get()) {
             let changes;
             (changes, from) = view.keys().history(&all, from, READ_BYTES)?;
@@ -187,7 +187,7 @@ impl Strangers {
         Ok(strangers)
     }
 
-    /// etcd does not tell who writes, but the keys do.
+    /// Describes the writers by their keys, since etcd does not identify them.
     fn sentence(&self, name: &str) -> String {
         let text = |key: &[u8]| key.escape_ascii().to_string();
         let servers = self.keys.keys().filter_map(|key| key.strip_prefix(API_SERVERS)).map(text);
@@ -209,7 +209,7 @@ impl Strangers {
     }
 }
 
-/// Whether it only deletes keys of a lease that is gone.
+/// Returns whether `change` only deletes keys whose lease no longer exists.
 fn ends_lease(view: &View, change: &Change, leases: &HashSet<i64>) -> Result<bool, mvcc::Error> {
     for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
         let lease = view.keys().before(&kv.key, change.revision)?.map_or(0, |before| before.lease);

@@ -1,7 +1,7 @@
-//! Writes that clients have made at the source after a cutover.
+//! Detection of writes that clients make directly on the source after cutover.
 //!
-//! etcd can't refuse them and still take this cluster's. So they are named, and nothing that would
-//! undo them happens unless it is asked for.
+//! etcd cannot reject such writes while accepting those of the reverse sync. They are therefore
+//! reported, and never undone unless the operator requests it.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -24,17 +24,17 @@ use base::{
     types::Revision,
 };
 
-/// Keys that a sentence names.
+/// Maximum number of keys listed in a message.
 pub(crate) const NAMED_MAX: usize = 20;
 
 impl Duty {
-    /// What would be lost if a source that is out of step were replaced, as a clause; `None` if
-    /// that is proved to be nothing. It is kept for the report.
+    /// Returns a message fragment describing the data that replacing an out-of-sync source would
+    /// lose, or `None` if provably nothing. Also records the result for the status report.
     pub(crate) async fn examine(&self) -> Option<String> {
         let found = Box::pin(self.find_losses()).await;
         let known = self.progress.borrow().foreign.clone();
         let loss = found.unwrap_or_else(|why| {
-            known.or(Some(format!("it could not be checked for writes of clients ({why})")))
+            known.or(Some(format!("it could not be checked for direct writes ({why})")))
         });
         self.progress.send_modify(|it| (it.foreign, it.is_examined) = (loss.clone(), true));
         loss
@@ -53,14 +53,14 @@ impl Duty {
         Ok(if !keys.is_empty() {
             Some(format!("it has writes that this cluster has no record of, to {}", named(&keys)))
         } else if !is_proved {
-            Some("its history does not show that no client has written there".to_owned())
+            Some("its history cannot rule out direct writes".to_owned())
         } else {
             self.progress.borrow().foreign_users.clone()
         })
     }
 
-    /// A revision from which the source's changes can be read, and whether both sides are known to
-    /// have had the same keys at it.
+    /// Returns a revision from which the source's changes can be watched, and whether both sides
+    /// provably had the same keys at that revision.
     async fn common_revision(&self, link: &Link, there: i64) -> Result<(i64, bool), Trouble> {
         let replayed =
             self.notes().replayed.max(self.progress.borrow().common).max(self.begun.moved_at);
@@ -78,7 +78,7 @@ impl Duty {
         Ok((common, is_proved))
     }
 
-    /// The keys changed after `common` that neither the replay nor the end of a lease accounts for.
+    /// Returns the keys changed after `common` other than by reverse sync or lease expiry.
     async fn foreign_keys(
         &self,
         link: &Link,
@@ -107,7 +107,7 @@ impl Duty {
         Ok(found)
     }
 
-    /// The keys of those changes at the source that this cluster has not made after a revision.
+    /// Returns the keys of the source `changes` that match no local write after revision `after`.
     pub(crate) async fn not_from_here(
         &self,
         changes: Vec<KeyValue>,
@@ -123,8 +123,8 @@ impl Duty {
     }
 }
 
-/// Whether a key has had the same content here. A write that is repeated at the source never gets a
-/// lower revision there.
+/// Returns whether the key had the same content locally after revision `after`. A synced write
+/// never has a lower revision on the source.
 fn has_version(view: &mvcc::View, theirs: &KeyValue, after: i64) -> Result<bool, mvcc::Error> {
     let before = Revision::from_wire(theirs.mod_revision.min(view.revision().get()) + 1);
     let content = |kv: &KeyValue| (kv.version == 0, kv.lease, kv.value.clone());
@@ -132,7 +132,7 @@ fn has_version(view: &mvcc::View, theirs: &KeyValue, after: i64) -> Result<bool,
     Ok(versions.iter().any(|ours| ours.mod_revision > after && content(ours) == content(theirs)))
 }
 
-/// The first of some keys, for a sentence.
+/// Formats up to `LISTED_KEYS_MAX` keys for a message.
 pub(crate) fn named<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> String {
     let mut names = keys.into_iter().map(|key| key.escape_ascii().to_string());
     let first = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");

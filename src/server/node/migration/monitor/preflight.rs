@@ -1,23 +1,23 @@
-//! What stands in the way of moving a connected cluster here, each in one sentence.
+//! Preflight checks for a migration. Each blocker is reported as one sentence.
 
 use indicatif::HumanBytes;
 
 use crate::{migration::Rejection, node::migration::sync::follow::COPIES_MAX};
 use base::{proto::connect::ClusterReport, types::Version};
 
-/// The releases of etcd whose files and calls are known.
+/// Range of etcd versions whose file format and API are supported.
 const OLDEST: &str = "3.4";
 const NEWEST: &str = "3.7";
 
-/// What counts of this cluster.
+/// The local cluster's inputs to the checks.
 #[derive(Default)]
 pub(crate) struct Here {
-    /// Why it can't become the cluster's standby; `None` if it can, or is.
+    /// The reason this cluster cannot become the source's standby, if any.
     pub(crate) taken: Option<Rejection>,
-    /// Bytes that are free on the leader's disk, and that its quota allows, if they still matter.
+    /// The leader's free disk space and storage quota; `None` once they no longer matter.
     pub(crate) free_bytes: Option<u64>,
     pub(crate) quota_bytes: Option<u64>,
-    /// Snapshots that were copied without catching up.
+    /// Snapshots copied without catching up.
     pub(crate) copies: u32,
 }
 
@@ -33,12 +33,12 @@ pub(crate) fn find(report: &ClusterReport, here: &Here) -> Vec<String> {
     let mut versions = versions.filter(|version| !version.is_empty());
     if let Some(version) = versions.find(|version| !known.contains(&Version::parse(version))) {
         found.push(format!(
-            "{name} runs etcd {version}, and this release moves only {OLDEST} to {NEWEST}"
+            "{name} runs etcd {version}, but migration supports only {OLDEST} to {NEWEST}"
         ));
     }
     if report.lacks_root {
         found.push(format!(
-            "authentication is enabled at {name}, and a move needs a user with the role root"
+            "authentication is enabled at {name}; migration needs a user with the role root"
         ));
     }
     if here.copies >= COPIES_MAX {
@@ -52,7 +52,7 @@ pub(crate) fn find(report: &ClusterReport, here: &Here) -> Vec<String> {
         let (data, quota) = (HumanBytes(data), HumanBytes(quota));
         found.push(format!("{name} holds {data}, and --quota-backend-bytes here allows {quota}"));
     }
-    // The snapshot, its parts in the log, and the store.
+    // Space for the snapshot file, its parts in the log, and the store.
     let needed = file.saturating_add(data.saturating_mul(2));
     if let Some(free) = here.free_bytes.filter(|free| *free < needed) {
         let (needed, free) = (HumanBytes(needed), HumanBytes(free));
@@ -89,12 +89,12 @@ mod tests {
         check(
             &version("3.8.0-alpha.0"),
             &here,
-            &["old runs etcd 3.8.0-alpha.0, and this release moves only 3.4 to 3.7"],
+            &["old runs etcd 3.8.0-alpha.0, but migration supports only 3.4 to 3.7"],
         );
         check(
             &version("3.3.27"),
             &here,
-            &["old runs etcd 3.3.27, and this release moves only 3.4 to 3.7"],
+            &["old runs etcd 3.3.27, but migration supports only 3.4 to 3.7"],
         );
         let alarmed = ClusterReport { alarms: vec!["NOSPACE".into()], ..report() };
         check(&alarmed, &here, &["old has an open alarm, NOSPACE; remove its cause and disarm it"]);
@@ -102,7 +102,7 @@ mod tests {
         check(
             &user,
             &here,
-            &["authentication is enabled at old, and a move needs a user with the role root"],
+            &["authentication is enabled at old; migration needs a user with the role root"],
         );
         let hasty = "old compacts faster than it can be copied; let it keep its history for longer";
         check(&report(), &Here { copies: 3, ..Here::default() }, &[hasty]);

@@ -1,4 +1,4 @@
-//! One look at a connected cluster: its members and their state. It changes nothing there.
+//! Read-only probe of a source cluster's members and status.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,7 +14,7 @@ use base::{
     types::Version,
 };
 
-/// How long the other endpoints may take once one has answered.
+/// Timeout for each endpoint's status, so that a dead endpoint does not stall the probe.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) fn seconds_now() -> i64 {
@@ -22,10 +22,10 @@ pub(crate) fn seconds_now() -> i64 {
     since.as_secs().cast_signed()
 }
 
-/// What is known of a connection before anybody has looked.
+/// Returns the report for a connection that has not been probed yet.
 pub(crate) fn unseen(connection: &Connection) -> ClusterReport {
     let given = connection.source.clone().unwrap_or_default();
-    // A chain needs all its certificates, and of authorities one is enough.
+    // A chain expires with its first certificate, but a CA bundle only with its last.
     let ends = [
         ("client", x509::ends(&given.certificate).min()),
         ("authority", x509::ends(&given.authorities).max()),
@@ -41,7 +41,7 @@ pub(crate) fn unseen(connection: &Connection) -> ClusterReport {
     }
 }
 
-/// The report after one more look. That of a cluster that does not answer keeps what was known.
+/// Probes the source and returns the updated report. If it is unreachable, earlier data is kept.
 pub(crate) async fn look(
     source: &Result<Source, source_client::Error>,
     mut report: ClusterReport,
@@ -83,7 +83,7 @@ async fn fill(source: &Source, report: &mut ClusterReport) -> Result<(), source_
             "the endpoints belong to different clusters: {here} to {one:x}, and {there} to {other:x}"
         )));
     }
-    // Of the calls that are for root, this one costs nothing and does not go through the log.
+    // Tests for root with HashKV at a future revision, which is free and bypasses the Raft log.
     let (listed, hashed) = tokio::join!(
         link.call(MemberListRequest { linearizable: false }),
         link.call(HashKvRequest { revision: i64::MAX })
@@ -106,7 +106,7 @@ async fn fill(source: &Source, report: &mut ClusterReport) -> Result<(), source_
     report.db_size_in_use = most(|status| status.db_size_in_use);
     let oldest = statuses.iter().min_by_key(|status| Version::parse(&status.version));
     report.version = oldest.map(|status| status.version.clone()).unwrap_or_default();
-    // The call for alarms would go through the source's log.
+    // Parse alarms from the status, since the Alarm RPC would go through the source's log.
     let errors = statuses.iter().flat_map(|status| &status.errors);
     let alarms = errors.filter_map(|error| Some(error.split_once("alarm:")?.1.trim().to_owned()));
     report.alarms = alarms.collect();

@@ -1,4 +1,4 @@
-//! What the report of a connected cluster says of this one.
+//! The local part of a source cluster's report: standby state, blockers and warnings.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::{
 };
 use base::proto::connect::{ClusterReport, Stage, Standby, StandbyReport};
 
-/// For how long a renewal at the source is reported after a cutover.
+/// Time for which a direct lease renewal on the source is reported after cutover.
 const RENEWALS_SHOWN: Duration = Duration::from_secs(600);
 
-const UNEXAMINED: &str = "it has not been checked for writes of clients yet";
+const UNEXAMINED: &str = "it has not been checked for direct writes yet";
 
 impl Duty {
-    /// What others have changed at the source, and a rollback overwrites only with `--force`.
+    /// Describes direct changes on the source that a rollback overwrites only with `--force`.
     pub(crate) fn conflicts(&self) -> Vec<String> {
         let progress = self.progress.borrow();
         let all =
@@ -28,7 +28,7 @@ impl Duty {
         all.map(|what| Trouble::Overwrites(what.clone()).to_string()).collect()
     }
 
-    /// Adds the hindrances and warnings that this leader's work has found.
+    /// Adds the blockers and warnings found by the sync task.
     fn add_findings(
         &self,
         report: &mut ClusterReport,
@@ -65,7 +65,7 @@ impl Duty {
 }
 
 impl Posts {
-    /// Adds the standby, and what hinders a move of the keys with a prefix, or of all.
+    /// Adds the standby state and the blockers for migrating `prefix`, which is empty for all keys.
     pub(crate) async fn completed(
         &self,
         mut report: ClusterReport,
@@ -84,7 +84,7 @@ impl Posts {
                 _ => Some(Rejection::OtherStandby(standby.name.clone())),
             };
             here.free_bytes = self.parts.dir.as_deref().and_then(|dir| free_bytes(dir).ok());
-            // How much of the source has a prefix shows only in the copy.
+            // The size of a prefix is unknown until it is copied.
             let quota_bytes = u64::try_from(self.parts.settings.quota_backend_bytes).ok();
             here.quota_bytes = quota_bytes.filter(|_| prefix.is_empty());
         }
@@ -100,7 +100,7 @@ impl Posts {
         Ok(report)
     }
 
-    /// `None` unless this cluster holds data of that one.
+    /// Returns `None` unless the reported cluster is the one being migrated.
     pub(crate) fn standby_report(&self, report: &ClusterReport) -> Option<StandbyReport> {
         let standby = self.parts.connections.borrow().standby.clone();
         if standby.name != report.name {

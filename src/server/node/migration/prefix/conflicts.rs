@@ -1,4 +1,5 @@
-//! Keys of a moved prefix that others have changed at the source, which a rollback would overwrite.
+//! Rollback conflicts: keys under a migrated prefix that clients have modified directly on the
+//! source, and that a rollback would overwrite.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -23,10 +24,10 @@ use crate::{
 };
 use base::proto::etcdserverpb::RangeRequest;
 
-/// Least time between two searches.
+/// Minimum interval between scans.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Keys that the source is asked for at a time.
+/// Maximum concurrent key lookups on the source.
 const KEYS_AT_ONCE: usize = 256;
 
 impl Duty {
@@ -38,8 +39,8 @@ impl Duty {
         }
     }
 
-    /// Refuses a rollback that would undo something. Returns a warning if all keys are gone from
-    /// the source, as when the operator has cleaned up.
+    /// Rejects a rollback that would undo changes on the source. Only warns if the whole prefix is
+    /// gone, as after a cleanup by the operator.
     pub(in crate::node::migration) async fn refuse_conflicts(
         &self,
         link: &Link,
@@ -64,7 +65,7 @@ impl Duty {
         }
     }
 
-    /// Whether the source's revisions up to the cutover are known to be the ones that were copied.
+    /// Returns whether the source still has the history that was copied up to the cutover.
     pub(super) async fn is_as_at_cutover(&self, link: &Link) -> Result<bool, Trouble> {
         let there = link.head().await?;
         let is_same =
@@ -72,8 +73,8 @@ impl Duty {
         Ok(is_same && self.has_new_log(link).await? != Some(true))
     }
 
-    /// A clause about the keys that were put up to a revision there, and not by an unfinished
-    /// rollback.
+    /// Returns a message listing the keys put on the source between the cutover and `revision`,
+    /// other than by an unfinished rollback.
     pub(super) async fn written_there(
         &self,
         link: &Link,
@@ -100,8 +101,7 @@ impl Duty {
         }))
     }
 
-    /// Those of some keys that both sides had at the cutover, without a lease, and only this one
-    /// has.
+    /// Returns those of `keys` that have no lease, existed at cutover, and now exist only locally.
     async fn deleted_there(&self, link: &Link, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Trouble> {
         let (view, moved_at) = (self.now(Freshness::Any).await?.0, self.begun.moved_at);
         let kept = move |key: Bytes| {

@@ -1,8 +1,8 @@
-//! Giving the keys with a prefix back to the source.
+//! Rollback of a prefix migration.
 //!
-//! Its revision is first driven beyond ours, and then each key that differs is written there once.
-//! So no revision goes back for a client, and none that a client holds comes to mean another value.
-//! Watchers here see those writes as any others of the source.
+//! The source's revision is first advanced past the local one, then each differing key is written
+//! to the source once. Clients thus never see a revision decrease, or a known revision refer to a
+//! different value. Local watchers see these writes like any others from the source.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -35,34 +35,35 @@ use base::proto::{
     },
 };
 
-/// Each write of this key is one revision at the source. All writes of a rollback compare its last
-/// one, so that those of an attempt that was given up have no effect after another has begun.
+/// Each put of this key advances the source by one revision. Its mod revision is also a fencing
+/// token that every rollback write compares, so an abandoned attempt has no effect once another has
+/// started.
 const MARK: &[u8] = b"\0orrery-rollback";
 
-/// Revisions that the source is given to overtake us, at most: some 100 MB of its history.
+/// Maximum revisions by which the source is advanced; about 100 MB of history.
 const OVERTAKEN_MAX: i64 = 1_000_000;
 
-/// Writes of the mark that are under way at once.
+/// Maximum concurrent marker writes.
 const MARKS_AT_ONCE: usize = 256;
 
-/// How long writes under the prefix may be held up.
+/// Maximum time for which writes under the prefix are paused.
 const FENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Keys that are compared at once, without their values.
+/// Page size when comparing keys without values.
 const PAGE_KEYS: i64 = 10_000;
 
-/// Keys in one transaction, and its bytes unless one key has more; within etcd's defaults.
+/// Transaction limits, within etcd's defaults. A single larger key may exceed the byte limit.
 const TXN_KEYS: usize = 100;
 const TXN_BYTES: usize = 512 << 10;
 
-/// Transactions that are under way at once.
+/// Maximum concurrent transactions.
 const TXNS_AT_ONCE: usize = 8;
 
 impl Duty {
-    /// By how many revisions the source is behind.
+    /// Returns the number of revisions by which the source is behind.
     ///
     /// # Errors
-    /// They are too many to be made up.
+    /// Fails if the gap is too large to close.
     pub(in crate::node::migration) async fn lead(&self, link: &Link) -> Result<i64, Trouble> {
         match (self.head() - link.head().await?.revision).max(0) {
             lead if lead > OVERTAKEN_MAX => Err(Trouble::FarAhead(lead)),
@@ -70,8 +71,9 @@ impl Duty {
         }
     }
 
-    /// Whether the source was being given the prefix at a revision, by the rollback that began this
-    /// epoch. The two sides differ then, and the mark proves that it is the same cluster.
+    /// Returns whether the rollback that started this epoch was in progress on the source at
+    /// `revision`. The two sides differ at such a revision, so the marker proves the source's
+    /// identity instead.
     pub(in crate::node::migration) async fn is_rolling_back_at(
         &self,
         link: &Link,
@@ -83,7 +85,7 @@ impl Duty {
         }
     }
 
-    /// The keys that differ from the source's at a revision, or were changed after `alike_until`.
+    /// Returns the keys that differ from the source at `source_rev`, or changed after `shared_rev`.
     pub(super) async fn to_write_back(
         &self,
         link: &Link,
@@ -95,20 +97,20 @@ impl Duty {
         self.differing(link, asked).await?.ok_or(Trouble::Uncompared)
     }
 
-    /// With `force`, also over keys that others have written there.
+    /// Rolls the prefix back to the source. With `force`, overwrites direct writes.
     pub(in crate::node::migration) async fn give_back(
         &self,
         link: &Link,
         force: bool,
     ) -> Result<Switched, Trouble> {
         let is_same_cluster = self.is_as_at_cutover(link).await?;
-        // Twice, so that little is left for the time in which writes wait.
+        // Advance twice, so that little is left to do while writes are paused.
         self.overtake(link).await?;
         self.overtake(link).await?;
         let level = |version| async move {
             let there = link.head().await?;
             let mark = self.overtake(link).await?;
-            // A later attempt, by any leader, will also have a later mark.
+            // Ensures that any later attempt, by any leader, has a later marker.
             let standby = self.now(Freshness::Linearizable).await?.1;
             if standby.version != version {
                 return Err(Rejection::Changed.into());
@@ -132,7 +134,7 @@ impl Duty {
         self.switch((Stage::FencedBack, Stage::Following), FENCE_MAX, level).await
     }
 
-    /// Returns the revision of the mark, which is beyond that of this cluster at the call.
+    /// Advances the source past the current local revision and returns the marker's revision.
     async fn overtake(&self, link: &Link) -> Result<i64, Trouble> {
         let mark = || link.call(PutRequest { key: MARK.into(), ..PutRequest::default() });
         let once = |_| async move { mark().await.map(drop) };
@@ -148,7 +150,7 @@ impl Duty {
         Ok(leases::grant(link, here.into_iter().collect()).await?)
     }
 
-    /// Makes keys at the source what they are here.
+    /// Overwrites `keys` on the source with their local state.
     async fn write_there(&self, link: &Link, mark: i64, keys: Vec<Bytes>) -> Result<(), Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
         for operations in off_thread(move || txns(&view, keys)).await? {
@@ -187,7 +189,8 @@ fn deletion(key: Bytes) -> RequestOp {
     RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
 }
 
-/// Has no effect once another rollback has begun, or if a client has written one of the keys since.
+/// Executes `success` unless another rollback has started, or a client has written one of the keys
+/// since `mark`.
 async fn if_marked(link: &Link, mark: i64, success: Vec<RequestOp>) -> Result<(), Trouble> {
     let unchanged = |operation: &RequestOp| {
         let (Request::RequestPut(PutRequest { key, .. })
@@ -201,7 +204,7 @@ async fn if_marked(link: &Link, mark: i64, success: Vec<RequestOp>) -> Result<()
     let compare = success.iter().filter_map(unchanged).chain([changed_at(&MARK.into(), mark)]);
     let txn = TxnRequest { compare: compare.collect(), success, failure: Vec::new() };
     let has_succeeded = match (link.call(txn.clone()).await, &txn.success[..]) {
-        // The value leaves no room for the comparisons, so they go first.
+        // The value and the compares together exceed the request limit, so send them separately.
         (Err(error), [RequestOp { request: Some(Request::RequestPut(put)) }])
             if error.exceeds_limits() =>
         {

@@ -1,25 +1,25 @@
-//! How many revisions a round has, and how many a chain.
+//! Adaptive sizing of reverse sync rounds and chains.
 //!
-//! The source's work for a revision grows with the length of chains, and its speed with that of
-//! rounds. A round ends early if more of its requests are out of turn than a chain is long. How
-//! many are depends on the source's cores and load, so both follow what the last round has shown.
+//! Longer chains cost the source more per revision, and longer rounds raise throughput. A round
+//! stops early if more requests arrive out of order than a chain is long. The amount of reordering
+//! depends on the source's cores and load, so both sizes adapt to the last round.
 
-/// Revisions in a chain. So many are made in a round even if the source keeps no order at all.
+/// Maximum revisions per chain. A round creates this many even if the source reorders arbitrarily.
 pub(in crate::node::migration) const CHAIN_MAX: usize = 16;
 
-/// An etcd takes the last of the requests that it reads together first, so some are always out of
-/// turn.
+/// etcd handles the last of the requests that it reads together first, so some reordering always
+/// occurs.
 const CHAIN_MIN: usize = 4;
 
-/// Revisions in a round.
+/// Maximum revisions per round.
 pub(in crate::node::migration) const ROUND_MAX: usize = 128;
 
-/// The lengths for the next round, in revisions.
+/// Round and chain lengths for the next round, in revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pace {
     pub(super) round: usize,
     pub(super) chain: usize,
-    /// The longest chain that the source is not known to refuse.
+    /// The longest chain that the source is not known to reject.
     chain_max: usize,
 }
 
@@ -30,12 +30,12 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Its chains will never be longer.
+    /// Creates a pacer whose chains never exceed `chain`.
     pub(super) fn of(round: usize, chain: usize) -> Pace {
         Pace { round, chain, chain_max: chain }
     }
 
-    /// Of `asked` revisions the source has made some.
+    /// Adapts to a round in which the source applied `applied` of `sent` revisions.
     pub(super) fn answered(&mut self, asked: usize, made: usize) {
         let missed = asked - made;
         if missed >= self.chain {
@@ -49,7 +49,7 @@ impl Pace {
         self.round = self.round.max(2 * made).min(ROUND_MAX);
     }
 
-    /// The source has refused a chain of a round of so many revisions, which were more than one.
+    /// Shrinks after the source rejected a chain as too large, in a round of `sent > 1` revisions.
     pub(super) fn refused(&mut self, asked: usize) {
         let most = (self.chain.min(asked) / 2).max(1);
         *self = Pace::of(most, most);
@@ -60,7 +60,7 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// The lengths after many full rounds, of each of which the source makes some.
+    /// Returns the lengths after many full rounds, with `applied` modelling the source.
     fn settled(pace: &mut Pace, made: impl Fn(Pace) -> usize) -> (usize, usize) {
         (0..40).for_each(|_| pace.answered(pace.round, made(*pace)));
         (pace.round, pace.chain)

@@ -1,7 +1,7 @@
-//! Revisions that exceed the source's limits together with their comparisons.
+//! Reverse sync of revisions that exceed the source's limits once compares are added.
 //!
-//! They are sent as the client's own request may have been: without comparisons. If such a request
-//! is delayed beyond a change of the leader, it makes a revision twice.
+//! They are sent without compares, as the client's original request may have been. If such a
+//! request is delayed across a leader change, the revision is created twice.
 
 use bytes::Bytes;
 
@@ -27,15 +27,16 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// The smallest ways to make a revision.
+/// The smallest requests that can create a revision.
 struct Requests {
     operations: Vec<Request>,
-    /// If it only deletes keys, and the first had a lease: that lease, and the keys.
+    /// The first key's lease and all keys, if the revision only deletes and so may be a lease
+    /// revoke.
     revoked: Option<(i64, Vec<Bytes>)>,
 }
 
 impl Duty {
-    /// Makes the source's next revision.
+    /// Creates `revision`, which must be the source's next.
     pub(super) async fn repeat_oversized(&self, link: &Link, revision: i64) -> Result<(), Trouble> {
         let (view, _) = self.now(Freshness::Linearizable).await?;
         let requests = off_thread(move || Requests::of(&view, revision)).await?;
@@ -46,7 +47,7 @@ impl Duty {
             Ok(header) if header.unwrap_or_default().revision == revision => Ok(()),
             Ok(_) => Err(of_its_own(revision)),
             Err(error) if error.exceeds_limits() => {
-                Err(Trouble::Apart(format!("it refuses revision {revision}: {error}")))
+                Err(Trouble::Apart(format!("it rejects revision {revision}: {error}")))
             }
             Err(error) => Err(error.into()),
         }
@@ -55,7 +56,7 @@ impl Duty {
 
 impl Requests {
     fn of(view: &View, revision: i64) -> Result<Requests, mvcc::Error> {
-        let at = Revision::from_wire(revision).expect("it follows a revision");
+        let at = Revision::from_wire(revision).expect("revision is positive");
         let (changes, _) = view.keys().history(&[KeyRange::From(Bytes::new())], at, 1)?;
         let events = changes.into_iter().take(1).flat_map(|change| change.events);
         let kvs: Vec<KeyValue> = events.filter_map(|event| event.kv).collect();
@@ -79,7 +80,7 @@ impl Requests {
     async fn send(self, link: &Link) -> Result<Option<ResponseHeader>, source_client::Error> {
         if let Some((id, keys)) = self.revoked {
             let mut attached = link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys;
-            // As a revocation deletes them.
+            // A revoke deletes keys in sorted order.
             attached.sort();
             if attached == keys {
                 return Ok(link.call(LeaseRevokeRequest { id }).await?.header);

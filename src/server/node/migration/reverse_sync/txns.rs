@@ -1,13 +1,15 @@
-//! Revisions as the transactions that make them again.
+//! Conversion of local revisions into transactions that recreate them on the source.
 //!
-//! etcd can't be asked to write at a given revision, and takes concurrent requests in any order. So
-//! each transaction compares: its own first key must be as it was before, so that it has its effect
-//! once; and a key must be as the revision before has left it, so that it comes in its turn.
+//! etcd cannot write at a given revision, and handles concurrent requests in any order. Each
+//! transaction therefore has two compares. Its own first key must still be in its previous state,
+//! so that it applies only once; and a key must be as the preceding revision left it, so that it
+//! applies in order.
 //!
-//! One at a time, each would wait for the disks of a quorum. So a round sends many at once, with a
-//! request for each. A request is a chain of its own revision and some before it, each the `else`
-//! of the next, and makes whichever of them is due. One that comes too early or too late makes
-//! none, and those behind it then make up for that, as far as their chains reach back.
+//! Sent sequentially, each transaction would wait for a quorum fsync, so a *round* sends many
+//! concurrently, one request per revision. Each request is a *chain* of its own revision and
+//! several predecessors, each nested in the `else` branch of the next, and applies whichever is
+//! due. A request that arrives too early or too late applies nothing, and later requests compensate
+//! as far back as their chains reach.
 
 use std::collections::BTreeSet;
 
@@ -33,37 +35,37 @@ use base::{
     types::{KeyRange, LeaseId, Revision},
 };
 
-/// Bytes of revisions in a chain, unless one alone has more.
+/// Maximum size of a chain, unless a single revision is larger.
 const CHAIN_BYTES: usize = 64 << 10;
 
-/// Bytes of revisions after which a round ends. Each is sent once for every chain that has it.
+/// Size of the revisions at which a round is cut off. Each is sent once per chain that includes it.
 const ROUND_BYTES: usize = 256 << 10;
 
-/// Operations that etcd allows in a transaction, unless a flag says otherwise.
+/// etcd's default `--max-txn-ops`.
 const OPERATIONS_MAX: usize = 128;
 
-/// Those of each level where there are more: nested transactions share that allowance, and three
-/// levels hold 74,088.
+/// Operations per nesting level for larger revisions. Nested transactions share the limit, and 3
+/// levels hold 74,088 operations.
 const NESTED_MAX: usize = OPERATIONS_MAX / 3;
 
-/// Requests that are sent at once. In their order they make one revision each; in any other order
-/// they make at least those of the first chain, and none twice or out of turn.
+/// Requests that are sent concurrently. In order, each applies one revision. In any other order
+/// they apply at least the first chain's revisions, and none twice or out of sequence.
 pub(super) struct Round {
     pub(super) chains: Vec<Chain>,
-    /// All that they name.
+    /// The leases that the revisions refer to.
     pub(super) leases: BTreeSet<LeaseId>,
-    /// The keys that they delete.
+    /// The keys that the revisions delete.
     pub(super) deleted: BTreeSet<Bytes>,
 }
 
-/// A transaction that makes one of some revisions, if that is the source's next.
+/// A transaction that applies whichever of several consecutive revisions is next on the source.
 pub(super) struct Chain {
     pub(super) txn: TxnRequest,
-    /// The newest of them.
+    /// The last revision in the chain.
     pub(super) last: i64,
 }
 
-/// The round that follows a revision that the source has.
+/// Builds the round for the revisions after `done`, which the source already has.
 pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::Error> {
     let from = Revision::from_wire(done + 1).expect("the source has a revision");
     let all = KeyRange::From(Bytes::new());
@@ -73,8 +75,8 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
     for Change { revision, events } in changes.into_iter().take(pace.round) {
         let kvs: Vec<KeyValue> = events.into_iter().filter_map(|event| event.kv).collect();
         let Some(first) = kvs.first() else { break };
-        // A key that is missing before and after would tell neither whether a revision is due, nor
-        // whether it has been made.
+        // If a key is created and deleted within a round, its absence does not show whether the
+        // revision is due or already applied.
         if kvs.iter().any(|kv| !is_put(kv) && created.contains(&kv.key)) {
             break;
         }
@@ -102,8 +104,8 @@ pub(super) fn after(view: &View, done: i64, pace: Pace) -> Result<Round, mvcc::E
     Ok(Round { chains: chains(&links, done, pace.chain), leases, deleted })
 }
 
-/// One for each link, of up to `most` links. The first ones are all the same, so that their order
-/// does not matter.
+/// Builds one chain of up to `max` links per link. The first few chains are identical, so their
+/// order does not matter.
 fn chains(links: &[TxnRequest], done: i64, most: usize) -> Vec<Chain> {
     let first = fitting(links.iter().take(most));
     let chain = |end: usize| {
@@ -117,7 +119,7 @@ fn chains(links: &[TxnRequest], done: i64, most: usize) -> Vec<Chain> {
     (1..=links.len()).map(|end| chain(end.max(first))).collect()
 }
 
-/// How many of the first links the source takes in one request; one in any case.
+/// Returns how many leading links fit in one request; at least 1.
 fn fitting<'a>(links: impl Iterator<Item = &'a TxnRequest>) -> usize {
     let (mut bytes, mut allowed) = (0, 0);
     let fits = |link: &&TxnRequest| {
@@ -127,7 +129,7 @@ fn fitting<'a>(links: impl Iterator<Item = &'a TxnRequest>) -> usize {
     links.take_while(fits).count().max(1)
 }
 
-/// The revision that a chain has made, if any. `last` is its newest.
+/// Returns the revision that a chain applied, if any. `last` is the chain's last revision.
 pub(super) fn made(answer: &TxnResponse, last: i64) -> Option<i64> {
     match answer.responses.first().and_then(|first| first.response.as_ref()) {
         _ if answer.succeeded => Some(last),
@@ -136,12 +138,12 @@ pub(super) fn made(answer: &TxnResponse, last: i64) -> Option<i64> {
     }
 }
 
-/// Some of a round's revisions as a difference of revisions.
+/// Converts a count of revisions to a revision offset.
 pub(in crate::node::migration) fn count_of(revisions: usize) -> i64 {
     i64::try_from(revisions).expect("a round is short")
 }
 
-/// What a transaction needs of [`OPERATIONS_MAX`], as etcd counts it.
+/// Returns the operations that `txn` counts against [`OPERATIONS_MAX`], as etcd counts them.
 fn allowance(txn: &TxnRequest) -> usize {
     let nested = txn.success.iter().chain(&txn.failure).filter_map(|it| match &it.request {
         Some(Request::RequestTxn(nested)) => Some(allowance(nested)),
@@ -154,7 +156,7 @@ fn is_put(kv: &KeyValue) -> bool {
     kv.version != 0
 }
 
-/// 0 for a key that is missing.
+/// Returns a compare on the mod revision of `key`; 0 matches a missing key.
 pub(in crate::node::migration) fn changed_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         key: key.clone(),
@@ -164,7 +166,8 @@ pub(in crate::node::migration) fn changed_at(key: &Bytes, revision: i64) -> Comp
     }
 }
 
-/// `merges`: whether the deletions of neighbouring keys become one, which takes reads.
+/// Converts a revision's changes to operations. With `merge`, deletes of adjacent keys become range
+/// deletes, which costs extra reads.
 pub(super) fn operations(
     view: &View,
     at: Revision,
@@ -176,7 +179,7 @@ pub(super) fn operations(
         merges && !is_put(one) && !is_put(next) && one.key < next.key
     };
     let mut operations = Vec::new();
-    // Deletions of keys that were neighbours become one; last is what is looked at next.
+    // Stack of candidate runs of adjacent deletes, with the next one on top.
     let mut runs: Vec<&[KeyValue]> = kvs.chunk_by(is_run).rev().collect();
     while let Some(run) = runs.pop() {
         let (key, value, lease) = (run[0].key.clone(), run[0].value.clone(), run[0].lease);
@@ -209,7 +212,7 @@ fn count(view: &View, key: &Bytes, range_end: &Bytes, revision: i64) -> Result<u
     Ok(usize::try_from(view.keys().range(&range)?.count).unwrap_or(usize::MAX))
 }
 
-/// Operations in as many levels as etcd needs to take them.
+/// Nests operations in as many levels as etcd's limit requires.
 pub(super) fn nested(operations: Vec<Request>) -> Vec<RequestOp> {
     let operation = |request| RequestOp { request: Some(request) };
     let most = if operations.len() <= OPERATIONS_MAX { OPERATIONS_MAX } else { NESTED_MAX };

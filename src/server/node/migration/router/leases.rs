@@ -1,4 +1,4 @@
-//! The time of leases, from the side that keeps it.
+//! Routing of lease renewals and queries to the side that tracks lease expiry.
 
 use std::collections::HashSet;
 
@@ -17,13 +17,13 @@ use base::{
 };
 
 impl Passage {
-    /// As [`Leases::keep_alive`](crate::node::Leases::keep_alive).
+    /// Routed version of [`Leases::keep_alive`](crate::node::Leases::keep_alive).
     pub async fn keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
         let there = |link: Link, read_only| async move {
             if read_only {
                 return Err(refused(Refused::ReadOnly));
             }
-            // A stream does not log in again by itself.
+            // Refresh the token first, since a stream does not reauthenticate.
             link.head().await?;
             self.note_renewed(id.get());
             Ok(link.renew(vec![id.get()]).await?.pop().filter(|ttl| *ttl > 0))
@@ -31,7 +31,7 @@ impl Passage {
         self.ask(|| self.parts().leases.keep_alive(id), there, Option::or).await
     }
 
-    /// As [`Leases::time_to_live`](crate::node::Leases::time_to_live).
+    /// Routed version of [`Leases::time_to_live`](crate::node::Leases::time_to_live).
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<TimeToLive>, Error> {
         let there = |link: Link, _| async move {
             let time = link.call(LeaseTimeToLiveRequest { id: id.get(), keys: false }).await?;
@@ -41,7 +41,7 @@ impl Passage {
         self.ask(|| self.parts().leases.time_to_live(id), there, Option::or).await
     }
 
-    /// As [`Leases::list`](crate::node::Leases::list).
+    /// Routed version of [`Leases::list`](crate::node::Leases::list).
     pub async fn leases(&self) -> Result<(View, Vec<LeaseId>), Error> {
         let there = |link: Link, _| async move {
             link.head().await?;
@@ -56,9 +56,9 @@ impl Passage {
         self.ask(|| self.parts().leases.list(), there, both).await
     }
 
-    /// For what may be asked twice: an answer counts only if its side has kept the time until then.
-    /// `there` is also told whether the standby is read-only. Where a prefix has moved here, both
-    /// sides keep leases, and `both` makes one answer of theirs.
+    /// Routes an idempotent request, retrying if its side stopped owning the leases before the
+    /// response arrived. `remote` also receives whether the standby is read-only. After a prefix
+    /// cutover both sides own leases, and `merge` combines their responses.
     async fn ask<T, Here, There>(
         &self,
         here: impl Fn() -> Here,
@@ -104,7 +104,7 @@ impl Passage {
                 (answer, true) => Ok(both(answer, there(self.link(deadline).await?, false).await?)),
             }
         };
-        // Boxed: it is large and rare.
+        // Boxed because the future is large and rarely used.
         Box::pin(asking).await
     }
 }

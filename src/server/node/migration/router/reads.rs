@@ -1,5 +1,5 @@
-//! Reads at a standby. All are answered from here; those that must be fresh first ask the source
-//! for its revision, as a follower asks its leader.
+//! Reads on a standby. All are served locally. A read that must be fresh first fetches the source's
+//! revision, much as a follower fetches a read index.
 
 use tokio::{
     sync::{mpsc, oneshot},
@@ -13,34 +13,35 @@ use crate::{
 };
 use base::{proto::connect::Stage, types::Revision};
 
-/// Reads that wait for the next round. Further ones wait for a place in the queue.
+/// Maximum reads queued for the next batch. Further reads block.
 pub(super) const QUEUE_MAX: usize = 4096;
 
 pub(super) type Waiting = oneshot::Sender<Result<i64, Error>>;
 
 impl Passage {
-    /// Refuses while a standby has nothing to show.
+    /// Checks that there is data to serve.
     ///
     /// # Errors
-    /// It is still taking its first copy.
+    /// Fails during the standby's initial copy.
     pub fn check_readable(&self) -> Result<(), Error> {
         if self.stage() == Stage::Copying { Err(refused(Refused::Copying)) } else { Ok(()) }
     }
 
-    /// Makes a view that is fresh in this cluster as fresh with regard to the source.
+    /// Takes a view that meets `freshness` locally and returns one that also meets it relative to
+    /// the source.
     ///
     /// # Errors
-    /// The source can't be asked, or its revision does not arrive in time.
+    /// Fails if the source is unreachable or its revision is not mirrored in time.
     pub async fn freshen(&self, fresh: Fresh, freshness: Freshness) -> Result<Fresh, Error> {
         if self.stage() == Stage::Watched {
             return Ok(fresh);
         }
-        // Boxed: it is large and rare.
+        // Boxed because the future is large and rarely used.
         Box::pin(self.catch_up(fresh, freshness)).await
     }
 
     async fn catch_up(&self, fresh: Fresh, freshness: Freshness) -> Result<Fresh, Error> {
-        // That of the view: a cutover that has come since may have brought revisions that it lacks.
+        // Use the view's stage: a later cutover may have added revisions that the view lacks.
         let standby = fresh.view.standby()?;
         if !standby.stage().follows() {
             return Ok(fresh);
@@ -78,13 +79,13 @@ impl Passage {
     pub(super) async fn make_rounds(self, inbox: mpsc::Receiver<Waiting>) {
         let round = |waiting: Vec<Waiting>| async {
             let revision = self.revision_there().await;
-            // A reader that has given up needs no answer.
+            // The reader may be gone.
             waiting.into_iter().for_each(|waiter| drop(waiter.send(revision.clone())));
         };
         coalesce::share(inbox, QUEUE_MAX, round).await;
     }
 
-    /// Asks until the source answers, or there is no time left.
+    /// Fetches the source's revision, retrying until the request deadline.
     async fn revision_there(&self) -> Result<i64, Error> {
         let (deadline, mut failure) = (self.deadline(), Error::Timeout);
         loop {

@@ -1,6 +1,6 @@
-//! Where only a prefix is moved: requests about other keys go to the source as they are, and come
-//! back with its revisions. Leases name no key, so after a cutover each side keeps them for its
-//! own.
+//! Requests for unmigrated keys during a prefix migration. They are forwarded to the source
+//! unchanged, and their responses carry the source's revisions. Lease requests name no key, so
+//! after cutover each side keeps the leases for its own keys.
 
 use std::time::Duration;
 
@@ -27,40 +27,40 @@ use base::{
     types::{LeaseId, Revision},
 };
 
-/// How long a read may take at the source; a list may be long.
+/// Timeout for a read on the source; long enough for a large list.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Passage {
-    /// Whether only keys with a prefix are kept here.
+    /// Returns whether only a prefix is being migrated.
     pub(crate) fn has_prefix(&self) -> bool {
         !self.parts().connections.borrow().standby.prefix.is_empty()
     }
 
-    /// Returns once this cluster keeps all keys that it is asked for.
+    /// Waits until no prefix migration is active, so that all keys are served locally.
     pub(crate) async fn until_whole(&self) {
         self.until(|now| now.prefix.is_empty()).await;
     }
 
-    /// The side that keeps the keys of a request, by what this member has applied.
+    /// Returns the side that owns the keys of `request`, according to the locally applied state.
     ///
     /// # Errors
-    /// It names keys of both.
+    /// Fails if the request spans both sides.
     pub(crate) fn side(&self, request: &impl NamesKeys) -> Result<Side, Error> {
         request.side(&self.parts().connections.borrow().standby.prefix).map_err(refused)
     }
 
-    /// For what only this cluster's own keys can serve.
+    /// Checks a request that can only be served from local keys.
     ///
     /// # Errors
-    /// The request names others.
+    /// Fails if the request includes unmigrated keys.
     pub(crate) fn check_here(&self, request: &impl NamesKeys) -> Result<(), Error> {
         request.check_here(&self.parts().connections.borrow().standby.prefix).map_err(refused)
     }
 
-    /// Has the source answer a read, which the caller has been found to be allowed.
+    /// Forwards an already authorized read to the source.
     ///
     /// # Errors
-    /// The source's own, or it can't be reached.
+    /// Fails if the source returns an error or is unreachable.
     pub(crate) async fn read_there<Q: Call>(&self, read: Q) -> Result<Q::Answer, Error> {
         let deadline = self.deadline();
         loop {
@@ -73,10 +73,10 @@ impl Passage {
         }
     }
 
-    /// The same for a call with several messages.
+    /// Forwards an already authorized streaming RPC to the source.
     ///
     /// # Errors
-    /// As [`Passage::read_there`].
+    /// Same as [`RequestRouter::forward_read`].
     pub(crate) async fn stream_there<Q, A>(
         &self,
         path: &'static str,
@@ -87,13 +87,13 @@ impl Passage {
         A: Message + Default + 'static,
     {
         let link = self.link(self.deadline()).await?;
-        // A stream does not log in again by itself.
+        // Refresh the token first, since a stream does not reauthenticate.
         link.head().await?;
         Ok(link.stream(path, requests).await?)
     }
 
-    /// Does what is not, or not only, for the side that takes the writes under the prefix. `None`
-    /// for all else.
+    /// Executes an operation that involves unmigrated keys. Returns `None` if the operation
+    /// concerns only the side that accepts writes under the prefix.
     pub(super) async fn write_outside(
         &self,
         caller: &Caller,
@@ -106,11 +106,12 @@ impl Passage {
                 }
                 self.note_forwarded(operation);
             }
-            // Its revision is the source's: API servers take it from a key outside the prefix.
+            // The revision is the source's, because API servers read it from a key outside the
+            // prefix.
             Operation::Compact(_) => {}
             Operation::LeaseGrant(_) => return Ok(None),
             Operation::LeaseRevoke(revoke) => {
-                // The lease is revoked at the source and here, or at neither.
+                // Not cancellable: the lease must be revoked on both sides or on neither.
                 let (own, caller, revoke) = (self.clone(), caller.clone(), *revoke);
                 let both = async move { own.revoke(&caller, revoke).await };
                 return crate::node::uncancelled(both).await;
@@ -154,7 +155,7 @@ impl Passage {
         }
     }
 
-    /// A lease that was granted here comes to the source with the first key there that needs it.
+    /// Grants local leases on the source, when the first unmigrated key needs them.
     async fn grant_there(&self, link: &Link, operation: &Operation) -> Result<(), Error> {
         if self.stage().follows() {
             return Ok(());
@@ -172,7 +173,7 @@ impl Passage {
         Ok(leases::grant(link, known).await?)
     }
 
-    /// `None` while the source keeps the time of all leases.
+    /// Revokes a lease on both sides. Returns `None` while the source owns all leases.
     async fn revoke(
         &self,
         caller: &Caller,
@@ -196,13 +197,14 @@ impl Passage {
         };
         match (self.parts().proposer.propose(caller, operation).await, there) {
             (Err(Error::Rejected(Rejection::LeaseNotFound(_))), Some(there)) => Ok(Some(there)),
-            // A rollback has come in between, and may have granted it there again.
+            // A concurrent rollback may have granted the lease on the source again.
             (Err(Error::Rejected(Rejection::Connection(Refused::Standby))), _) => Ok(None),
             (here, _) => here.map(Some),
         }
     }
 
-    /// API servers that come here for one kind only still compact through this cluster.
+    /// Records a write to an unmigrated key. The compaction key is exempt, because an API server
+    /// writes it through this cluster even if it uses it for only one kind.
     fn note_forwarded(&self, operation: &Operation) {
         let mut is_needed = false;
         operation.each_range(&mut |key: &Bytes, _| is_needed |= key != COMPACTION_KEY);
@@ -211,7 +213,7 @@ impl Passage {
         }
     }
 
-    /// Waits while the source can't be reached.
+    /// Returns a link to the source, retrying until `deadline`.
     pub(super) async fn link(&self, deadline: Instant) -> Result<Link, Error> {
         loop {
             check_follows(&self.parts().connections.borrow().standby)?;

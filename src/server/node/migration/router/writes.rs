@@ -1,4 +1,4 @@
-//! Changes that clients ask for.
+//! Routing of client writes.
 
 use std::time::Duration;
 
@@ -20,20 +20,21 @@ use base::{
     types::Revision,
 };
 
-/// How long a compaction waits until the source has been given what it removes.
+/// Time that a compaction waits for the source to receive the revisions it removes.
 const COMPACTION_PATIENCE: Duration = Duration::from_secs(2);
 
-/// What the source has done.
+/// The result of a write on the source.
 pub(super) struct Answered {
     pub(super) reply: Reply,
     pub(super) header: Option<ResponseHeader>,
     has_made_revision: bool,
-    /// What no watch tells of it.
+    /// A change that no watch reports, which must be mirrored explicitly.
     untold: Option<Change>,
 }
 
 impl Passage {
-    /// As [`Proposer::propose`](crate::node::Proposer::propose), at the side that takes the writes.
+    /// Like [`Proposer::propose`](crate::node::Proposer::propose), on whichever side accepts
+    /// writes.
     pub async fn propose<O: Operation>(
         &self,
         caller: &Caller,
@@ -42,15 +43,15 @@ impl Passage {
         if self.stage() == Stage::Watched {
             return self.parts().proposer.propose(caller, operation).await;
         }
-        // Boxed: it is large and rare.
+        // Boxed because the future is large and rarely used.
         let (reply, revision) = Box::pin(self.write(caller, operation.into_operation())).await?;
         O::reply(reply, revision).ok_or(Error::Stopped)
     }
 
-    /// Compacts this cluster's own history, whatever a source has.
+    /// Compacts the local history only, without forwarding to the source.
     ///
     /// # Errors
-    /// As [`Proposer::propose`](crate::node::Proposer::propose).
+    /// Same as [`Proposer::propose`](crate::node::Proposer::propose).
     pub async fn compact_here(&self, compaction: CompactionRequest) -> Result<Revision, Error> {
         if self.stage() == Stage::Moved && !self.has_prefix() {
             self.wait_for_replay(&compaction).await;
@@ -63,7 +64,7 @@ impl Passage {
         caller: &Caller,
         operation: command::Operation,
     ) -> Result<(Reply, Revision), Error> {
-        // Alarms are this cluster's own.
+        // Alarms are always local.
         if matches!(operation, command::Operation::Alarm(_)) {
             return self.parts().proposer.propose(caller, operation).await;
         }
@@ -85,7 +86,7 @@ impl Passage {
                 Way::There(ticket) => {
                     let view = self.parts().reader.view(Freshness::Any).await?;
                     self.parts().credentials.check_command(caller, &view, &operation)?;
-                    // It goes on if its client goes away, so that a fence still waits for it.
+                    // Not cancellable, so that a write fence waits even if the client is gone.
                     let passing =
                         self.clone().pass(ticket, operation.clone(), view.keys().revision());
                     drop(view);
@@ -103,8 +104,8 @@ impl Passage {
         }
     }
 
-    /// Has the source do it, and returns once this member has the result. `before` is a revision
-    /// that the source has had.
+    /// Executes a write on the source and waits until it is applied locally. `before` is a revision
+    /// that the source had already reached.
     async fn pass(
         self,
         ticket: Ticket,
@@ -114,7 +115,7 @@ impl Passage {
         let Answered { reply, header, has_made_revision, untold } =
             send(&ticket.link, operation).await?;
         let revision = Revision::from_wire(header.unwrap_or_default().revision);
-        // A source that has lost its data has other revisions under our numbers.
+        // A source that has lost data reuses revision numbers for different writes.
         let is_ours = |it: &Revision| *it > before || *it == before && !has_made_revision;
         let revision = revision.filter(is_ours).ok_or(Error::Timeout)?;
         if has_made_revision {
@@ -134,8 +135,8 @@ impl Passage {
         Ok((reply, revision))
     }
 
-    /// A source that lacks revisions which are compacted here can't be given them any more. One
-    /// that does not answer is not waited for: this cluster must not fill up.
+    /// Waits for reverse sync to pass the compaction, since compacted revisions can no longer be
+    /// synced. Does not wait for an unreachable source, or the local store could fill up.
     async fn wait_for_replay(&self, compaction: &CompactionRequest) {
         let is_in_step = self.parts().connections.borrow().standby.apart.is_empty();
         let replayed = async {

@@ -1,7 +1,8 @@
-//! Whether both sides have the same history, by HashKV.
+//! Comparison of the local and source histories by HashKV.
 //!
-//! A hash covers every version since the compaction floor, so one comparison speaks for all
-//! revisions up to it. Ours is computed as if this store had the source's floor.
+//! A hash covers every version since the compact revision, so one comparison verifies all revisions
+//! up to the hashed one. The local hash is computed as if the store had the source's compact
+//! revision.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -28,23 +29,23 @@ use base::{
     types::{KeyRange, Revision},
 };
 
-/// Least time between two comparisons.
+/// Minimum interval between comparisons.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The source reads all that it has.
+/// Generous, because HashKV scans the source's entire store.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long this cluster may take to reach the revision that the source has hashed.
+/// Timeout for this cluster to reach the revision that the source hashed.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The last revisions whose keys are read from both sides.
+/// Number of recent revisions whose keys are sampled on both sides.
 const SAMPLE_REVISIONS: i64 = 32;
 
-/// Different hashes are an error: [`Trouble::Apart`].
+/// Result of a comparison. A mismatch is reported as [`MigrationError::Diverged`] instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Same,
-    /// One side has compacted what the other has hashed, or has not reached it.
+    /// One side has compacted, or not yet reached, the revision that the other hashed.
     Unknown,
 }
 
@@ -57,9 +58,9 @@ impl Duty {
         }
     }
 
-    /// Compares at a revision that both have, or at the source's newest.
+    /// Compares at `at`, which both sides must have, or else at the source's latest revision.
     pub(crate) async fn compare(&self, link: &Link, at: Option<i64>) -> Result<Verdict, Trouble> {
-        // While etcd is still removing the versions of an empty store, its hash has some of them.
+        // Retry once: etcd's hash of an empty store includes versions that it is still compacting.
         match self.compare_once(link, at).await {
             Err(Trouble::Apart(_)) => self.compare_once(link, at).await,
             verdict => verdict,
@@ -67,8 +68,8 @@ impl Duty {
     }
 
     async fn compare_once(&self, link: &Link, at: Option<i64>) -> Result<Verdict, Trouble> {
-        // At its floor etcd answers with a hash from before the compaction, unless it is asked for
-        // its newest revision.
+        // At its compact revision etcd returns a pre-compaction hash, unless the request is for the
+        // latest revision (0).
         let newest = link.head().await?.revision;
         let asked = at.filter(|at| *at < newest).unwrap_or(0);
         let patience = if at.is_some() { Duration::ZERO } else { REACH_TIMEOUT };
@@ -109,8 +110,8 @@ impl Duty {
         }
     }
 
-    /// Whether the keys that were written last up to a revision are the same there; `false` also if
-    /// that can't be told.
+    /// Returns whether the keys last written up to revision `at` match on the source. Returns
+    /// `false` if that cannot be determined.
     pub(crate) async fn has_same_last_writes(&self, link: &Link, at: i64) -> Result<bool, Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
         let sample = off_thread(move || {
@@ -133,7 +134,7 @@ impl Duty {
         Ok(!same.is_empty() && !same.contains(&false))
     }
 
-    /// The source has this cluster's history, whatever was thought before.
+    /// Records that the source shares this cluster's history, clearing any earlier divergence.
     pub(crate) async fn recognised(&self, cluster_id: u64) -> Result<(), Trouble> {
         Ok(self
             .mirror(Change::Recognised(Recognised {
@@ -145,8 +146,7 @@ impl Duty {
     }
 }
 
-/// The first change, without its value, of each revision after `after` and up to `last` that is not
-/// compacted.
+/// Returns the first change, without its value, of each uncompacted revision in `(after, last]`.
 pub(crate) fn first_changes(
     view: &mvcc::View,
     after: i64,
@@ -155,7 +155,7 @@ pub(crate) fn first_changes(
     const READ_BYTES: usize = 256 << 10;
     let after = after.max(view.floor().map_or(0, Revision::get)).max(1);
     let (mut next, mut found) =
-        (Revision::from_wire(after + 1).expect("it is positive"), Vec::new());
+        (Revision::from_wire(after + 1).expect("revision > 0"), Vec::new());
     while next.get() <= last.min(view.revision().get()) {
         let changes;
         (changes, next) = view.history(&[KeyRange::From(Bytes::new())], next, READ_BYTES)?;

@@ -1,4 +1,4 @@
-//! Copying what a snapshot of the source has and this standby lacks, through the log.
+//! Bulk copy: proposes the data in a source snapshot that the standby lacks.
 
 use std::{io, sync::Arc};
 
@@ -18,13 +18,13 @@ use base::{
     types::Revision,
 };
 
-/// Parts that are proposed together, and as many that are read ahead; a megabyte each.
+/// Number of 1 MiB parts per proposal batch, and also the read-ahead depth.
 const PARTS_AT_ONCE: usize = 8;
 
 impl Duty {
     pub(crate) async fn copy(&self, link: &Link) -> Result<(), Trouble> {
         self.parts.space.check_alarm(1).await?;
-        info!(name = self.begun.name, "copying a snapshot of a connected cluster");
+        info!(name = self.begun.name, "copying snapshot of source cluster");
         self.progress.send_modify(|progress| progress.copied_bytes = 0);
         let received = Arc::new(self.receive(link).await?);
         self.verify_snapshot(link, &received).await?;
@@ -56,7 +56,7 @@ impl Duty {
             progress.copies += 1;
             progress.limits.is_scanned = false;
         });
-        info!(name = self.begun.name, revision, "copied a snapshot of a connected cluster");
+        info!(name = self.begun.name, revision, "copied snapshot of source cluster");
         Ok(())
     }
 
@@ -68,7 +68,7 @@ impl Duty {
         Ok(off_thread(move || Received::open(file, prefix)).await?)
     }
 
-    /// Returns how many there were.
+    /// Proposes all parts and returns their count.
     async fn propose_parts(&self, mut parts: mpsc::Receiver<CopyPart>) -> Result<u64, Trouble> {
         let (mut count, mut next) = (0, Vec::new());
         while parts.recv_many(&mut next, PARTS_AT_ONCE).await > 0 {
@@ -84,7 +84,7 @@ impl Duty {
     }
 }
 
-/// Never in a release build.
+/// Test failpoint; always false in a release build.
 fn is_interrupted() -> bool {
     fail::fail_point!("copy-interrupted", |_| true);
     false

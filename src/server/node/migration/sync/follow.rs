@@ -1,5 +1,5 @@
-//! Following the source: its revisions by a watch of everything, and by regular looks what no watch
-//! tells.
+//! Following the source: revisions arrive through a watch on all keys, and all other state is
+//! polled.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -24,32 +24,33 @@ use base::{
     types::{LeaseId, Revision},
 };
 
-/// Time between two looks at the source.
+/// Interval between polls of the source.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// How far back the source's revisions are remembered.
+/// Retention of polled source revisions.
 pub(crate) const LOOKS_KEPT: Duration = Duration::from_secs(3600);
 
-/// Revisions that are proposed together.
+/// Revisions per proposal batch.
 const REVISIONS_AT_ONCE: usize = 256;
 
-/// Responses of the watch that are read ahead, each of up to two megabytes.
+/// Number of watch responses to read ahead, each up to 2 MB.
 const RESPONSES_AT_ONCE: usize = 64;
 
-/// Bytes of a revision that fits into one command; a larger one comes by a snapshot.
+/// Maximum size of a revision in one command. A larger one is copied through a snapshot.
 const REVISION_BYTES_MAX: usize = 32 << 20;
 
-/// Snapshots in a row after which the source is taken to compact faster than it is copied.
+/// Consecutive snapshot copies after which the source is assumed to compact faster than it can be
+/// copied.
 pub(crate) const COPIES_MAX: u32 = 3;
 
-/// Pause before each further one.
+/// Delay before each copy beyond `COPIES_MAX`.
 const COPY_RETRY: Duration = Duration::from_secs(10);
 
-/// Puts revisions together from responses, which may be fragments.
+/// Reassembles revisions from possibly fragmented watch responses.
 #[derive(Default)]
 struct Revisions {
     complete: Vec<MirroredRevision>,
-    /// The last one, if more of it may come.
+    /// The last revision, if more fragments of it may follow.
     open: Option<MirroredRevision>,
 }
 
@@ -104,7 +105,7 @@ impl Duty {
         loop {
             revisions.read(&mut events).await?;
             let mut complete = std::mem::take(&mut revisions.complete);
-            // etcd 3.4 skips a deletion at its compaction floor without an error.
+            // etcd 3.4 silently skips a deletion at its compact revision.
             if complete.first().is_some_and(|first| first.revision > last + 1) {
                 return Err(Trouble::Gap);
             }
@@ -129,7 +130,8 @@ impl Duty {
         }
     }
 
-    /// No key may be here without its lease, or it would never end if the source were lost now.
+    /// Attaches leases to the revisions that use them. A key copied without its lease would never
+    /// expire if the source were lost.
     async fn add_leases(
         &self,
         link: &Link,
@@ -155,7 +157,7 @@ impl Duty {
         ttls.extend(asked.into_iter().map(|time| (time.id, time.granted_ttl)));
         for revision in revisions {
             let lease = |id: LeaseId| {
-                // One that has ended there meanwhile is about to lose its keys.
+                // If the lease has since expired on the source, its keys are about to be deleted.
                 let ttl_secs = ttls.get(&id.get()).copied().unwrap_or_default();
                 MirroredLease { id: id.get(), ttl_secs, remaining_secs: 0 }
             };
@@ -164,8 +166,8 @@ impl Duty {
         Ok(())
     }
 
-    /// Notes the source's revision, and takes over its compaction floor. A link that is cut without
-    /// a word shows here, too.
+    /// Polls the source's revision and mirrors its compact revision. Also detects a link that has
+    /// failed silently.
     async fn keep_looking(&self, link: &Link) -> Result<Infallible, Trouble> {
         loop {
             link.check_usable()?;
@@ -184,8 +186,8 @@ impl Duty {
                 self.parts.raft.clock().suspend(false);
             }
             sleep(LOOK).await;
-            // The watch may have skipped a deletion at the floor, with no later revision to show
-            // it.
+            // The watch may have skipped a deletion at the compact revision, with no later revision
+            // to reveal the gap.
             if floor == Some(before + 1) && self.reach(before + 1, LOOK * 10).await.is_err() {
                 return Err(Trouble::Gap);
             }
@@ -209,7 +211,7 @@ impl Duty {
     async fn keep_pulling(&self, link: &Link) -> Result<Infallible, Trouble> {
         self.restore_full_times().await?;
         loop {
-            // Not counted for the pause: it is long only when there is a snapshot to receive.
+            // Excluded from pacing, since it is slow only when it downloads a snapshot.
             self.pull_users(link).await?;
             let begun = Instant::now();
             self.pull_leases(link).await?;
@@ -219,7 +221,7 @@ impl Duty {
 }
 
 impl Revisions {
-    /// Waits for a response, and takes those that are there behind it.
+    /// Waits for a response, then also consumes those that are ready.
     async fn read(&mut self, events: &mut Events) -> Result<(), Trouble> {
         self.add(events.next().await?)?;
         for _ in 1..RESPONSES_AT_ONCE {
@@ -244,8 +246,8 @@ impl Revisions {
     }
 }
 
-/// Leaves the changes of keys with a prefix, and the newest revision in any case: reads wait for
-/// it. `last` is the revision that was left before.
+/// Retains only changes under `prefix`, but always keeps the latest revision because reads wait for
+/// it. `last` tracks the last retained revision.
 fn narrow(revisions: &mut Vec<MirroredRevision>, prefix: &str, last: &mut i64) {
     let newest = revisions.last().map(|it| it.revision);
     revisions.retain_mut(|next| {
@@ -258,8 +260,8 @@ fn narrow(revisions: &mut Vec<MirroredRevision>, prefix: &str, last: &mut i64) {
     });
 }
 
-/// Whether a revision can be one command. etcd overlooks some transactions that change a key twice,
-/// which no command does.
+/// Returns whether a revision can be proposed as one command. etcd accepts some transactions that
+/// modify a key twice, which a command cannot do.
 fn fits(revision: &MirroredRevision) -> bool {
     let mut keys = HashSet::new();
     revision.encoded_len() <= REVISION_BYTES_MAX

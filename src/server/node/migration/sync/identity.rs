@@ -1,8 +1,8 @@
-//! Proving that a new link leads to the history that this cluster has.
+//! Verification that a new link leads to the same history as the local data.
 //!
-//! An etcd that is restored, emptied or cloned keeps its cluster id, so the data is compared.
-//! Nothing is copied from a link, and nothing written, compacted or renewed through it, before it
-//! is verified. What can't be proved ends in [`Trouble::Apart`], and both sides keep their data.
+//! A restored, wiped or cloned etcd keeps its cluster ID, so the data itself is compared. Nothing
+//! is copied, written, compacted or renewed through a link until it is verified. If verification is
+//! inconclusive, the result is [`MigrationError::Diverged`] and both sides keep their data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +23,8 @@ use base::proto::{
     etcdserverpb::ResponseHeader,
 };
 
-/// How long writes and renewals wait for a whole comparison if the last revisions are the same and
-/// nothing else is in doubt. It is then repeated beside the work.
+/// Time that writes and renewals wait for a full comparison when the latest revisions match and
+/// nothing else is suspect. On timeout, the comparison is repeated in the background.
 const WHOLE_COMPARISON_WAIT: Duration = Duration::from_secs(1);
 
 const POLL: Duration = Duration::from_millis(20);
@@ -32,7 +32,7 @@ const POLL: Duration = Duration::from_millis(20);
 const RESTORED: &str = "it has been restored, or has lost its data";
 
 impl Duty {
-    /// The link that the leader's work has verified, once there is one.
+    /// Waits for the sync task to verify a link, and returns it.
     pub(crate) async fn verified_link(&self) -> Result<Link, Trouble> {
         let found = async {
             loop {
@@ -45,8 +45,9 @@ impl Duty {
         timeout(CATCH_UP_MAX, found).await.map_err(|_| self.behind("the connection", CATCH_UP_MAX))
     }
 
-    /// For a source that has `ours`, this standby's last revision. The link stays unverified if it
-    /// has compacted that: then [`Duty::verify_snapshot`] decides.
+    /// Verifies a followed source that has reached `local_rev`, the standby's last revision. If the
+    /// source has compacted that revision, the link stays unverified and
+    /// [`SyncTask::verify_snapshot`] decides.
     pub(crate) async fn verify_followed(
         &self,
         link: &Link,
@@ -75,7 +76,7 @@ impl Duty {
         self.accept(link, there, is_doubted).await
     }
 
-    /// For the source after a cutover.
+    /// Verifies the source after cutover, for reverse sync.
     pub(crate) async fn verify_replayed(
         &self,
         link: &Link,
@@ -83,7 +84,7 @@ impl Duty {
         standby: &Standby,
     ) -> Result<(), Trouble> {
         let is_doubted = self.is_doubted(there, standby, there.revision)?;
-        // Any empty cluster has this one's first revision.
+        // Revision 1 proves nothing, since every empty cluster has it.
         if there.revision == 1 && standby.moved_at > 1 {
             return Err(apart("it is empty"));
         }
@@ -101,7 +102,7 @@ impl Duty {
         self.accept(link, there, is_doubted).await
     }
 
-    /// Refuses a snapshot that may lack writes which this standby has.
+    /// Rejects a snapshot that may lack writes that this standby has.
     pub(crate) async fn verify_snapshot(
         &self,
         link: &Link,
@@ -121,21 +122,22 @@ impl Duty {
             }
             _ if link.is_verified() => return Ok(()),
             (Overlap::Complete, _) | (Overlap::Consistent, Some(false)) => {}
-            // Only one deletion is compacted.
+            // At most one revision, a deletion, was compacted away.
             (Overlap::Nothing, Some(false)) if floor <= ours + 1 => {}
             _ => {
                 return Err(apart(format!(
-                    "it has compacted revision {ours}, and nothing shows that it has ever had it"
+                    "it has compacted revision {ours}, so a common history cannot be verified"
                 )));
             }
         }
         self.accept(link, &link.head().await?, false).await
     }
 
-    /// Whether something speaks against the source already.
+    /// Returns whether the source has a different cluster ID or is already marked as diverged.
     ///
     /// # Errors
-    /// It has another id than the operator has connected, and no data at `shared` to prove itself.
+    /// Fails if the ID is not the one that the operator connected and there is no data at revision
+    /// `shared` to compare.
     fn is_doubted(
         &self,
         there: &ResponseHeader,
@@ -154,11 +156,11 @@ impl Duty {
         Ok(is_other || !standby.apart.is_empty())
     }
 
-    /// Compares both sides at a revision, without changing either.
+    /// Compares both sides at revision `at` without modifying either.
     async fn compare_at(&self, link: &Link, at: i64, is_doubted: bool) -> Result<Verdict, Trouble> {
         let whole = Box::pin(async {
             match self.compare(link, Some(at)).await? {
-                // Hashes need the same compactions.
+                // Hashes are comparable only if compactions match, so compare the keys.
                 Verdict::Unknown => self.compare_keys(link, at).await,
                 Verdict::Same => Ok(Verdict::Same),
             }
@@ -187,7 +189,7 @@ fn apart(why: impl Into<String>) -> Trouble {
     Trouble::Apart(why.into())
 }
 
-/// Never in a release build.
+/// Test failpoint; always false in a release build.
 fn is_trusting() -> bool {
     fail::fail_point!("source-unproved", |_| true);
     false

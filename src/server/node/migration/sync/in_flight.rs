@@ -1,9 +1,10 @@
-//! Requests of an earlier leader or connection that may still arrive at the source.
+//! Fencing of in-doubt requests, sent by an earlier leader or connection, that may still reach the
+//! source.
 //!
-//! A replayed revision compares its first key with what it was before. If it creates that key, the
-//! comparison holds again once the key is deleted, and etcd can't compare anything else that tells
-//! the two states apart. So such a request also reads the revision before its own, and the source
-//! is compacted up to the creation when the key is deleted. A late request then fails.
+//! A synced revision compares its first key with that key's previous state. If the revision creates
+//! the key, the compare holds again once the key is deleted, and no etcd compare can distinguish
+//! the two states. Such a request therefore also reads at the preceding revision. When the key is
+//! deleted, the source is compacted up to its creation, which makes a late request fail.
 
 use std::collections::BTreeSet;
 
@@ -24,14 +25,14 @@ use crate::{
 };
 use base::proto::etcdserverpb::CompactionRequest;
 
-/// Creations that are remembered; the oldest are forgotten first.
+/// Maximum number of key creations tracked. The oldest are dropped first.
 const KEPT_MAX: usize = 1024;
 
 impl Duty {
-    /// Records the creations that may be under way to a source which is at a revision.
+    /// Records the key creations that may be in flight to a source at revision `rev`.
     pub(crate) async fn note_unanswered(&self, there: i64) -> Result<(), Trouble> {
         let (view, standby) = self.now(Freshness::Any).await?;
-        // A round has one request for each revision, so all have arrived.
+        // A round has one request per revision, so none is still in flight.
         if there >= view.keys().revision().get() {
             return Ok(());
         }
@@ -48,8 +49,8 @@ impl Duty {
         .await
     }
 
-    /// Makes the source refuse late creations of keys that are being deleted. It has the revision
-    /// `reached`.
+    /// Makes the source, which is at revision `reached`, reject late creations of the `deleted`
+    /// keys.
     pub(crate) async fn fence_unanswered(
         &self,
         link: &Link,
@@ -64,7 +65,7 @@ impl Duty {
         match link.call(CompactionRequest { revision, physical: false }).await {
             Ok(_) => info!(
                 name = self.begun.name,
-                revision, "compacted the source to refuse late requests"
+                revision, "compacted the source to reject late requests"
             ),
             Err(error) if error.is_compacted() => {}
             Err(error) => return Err(error.into()),

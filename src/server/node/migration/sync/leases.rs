@@ -1,5 +1,6 @@
-//! The same leases on both sides. Only the side that takes the writes lets them end; no lease ends
-//! earlier than its holder was told, and a switch may give it more time.
+//! Lease sync between the local cluster and the source. Only the side that accepts writes expires
+//! leases. A lease never expires before the TTL reported to its holder, but a cutover or rollback
+//! may extend it.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,25 +29,25 @@ use base::{
     types::LeaseId,
 };
 
-/// Calls about single leases that are under way at once.
+/// Maximum concurrent per-lease RPCs.
 const CALLS_AT_ONCE: usize = 64;
 
-/// Leases in one command.
+/// Maximum leases per command.
 const LEASES_AT_ONCE: usize = 10_000;
 
-/// Time between two rounds of renewals; the shortest lease has two seconds.
+/// Interval between renewal rounds on the source. The minimum lease TTL is 2 s.
 const HOLD_TURN: Duration = Duration::from_millis(300);
 
-/// How long a fence asks for the time that leases have left. The others get their full time.
+/// Time spent querying remaining TTLs under the write fence. Leases not reached get their full TTL.
 const ASKING_MAX: Duration = Duration::from_millis(250);
 
-/// A lease with less than this many seconds could end at the source before it is held there.
+/// A lease with less time left could expire on the source before the leader starts renewing it.
 const ENDING_SECS: i64 = 3;
 
-/// Seconds of a lease that has ended here, while the source still needs it for earlier revisions.
+/// TTL for a lease that has expired locally but that the source needs for earlier revisions.
 pub(crate) const ENDED_TTL_SECS: i64 = 60;
 
-/// What the source says of leases, in any order. One that it does not have has no granted time.
+/// Queries the source for the TTLs of `ids`, in any order. A missing lease has a granted TTL of 0.
 pub(crate) fn times<'a>(
     link: &'a Link,
     ids: BoxStream<'a, i64>,
@@ -58,7 +59,7 @@ pub(crate) fn times<'a>(
     ids.map(ask).buffer_unordered(CALLS_AT_ONCE).boxed()
 }
 
-/// Grants leases by their ids and seconds, unless the source has them.
+/// Grants `(id, ttl)` leases on the source, skipping those that exist.
 pub(crate) async fn grant(
     link: &Link,
     leases: Vec<(i64, i64)>,
@@ -72,7 +73,7 @@ pub(crate) async fn grant(
     stream::iter(leases).map(Ok).try_for_each_concurrent(CALLS_AT_ONCE, grant).await
 }
 
-/// The source's leases at one moment, to be taken over.
+/// The source's lease IDs, and the changes that make the local leases match.
 pub(crate) struct Found {
     pub(crate) ids: HashSet<i64>,
     put: Vec<MirroredLease>,
@@ -80,7 +81,7 @@ pub(crate) struct Found {
 }
 
 impl Duty {
-    /// The granted seconds of the leases here.
+    /// Returns the granted TTL of each local lease.
     pub(crate) async fn leases_here(
         &self,
         freshness: Freshness,
@@ -96,14 +97,14 @@ impl Duty {
         self.take_leases(found).await?;
         let observed = self.observe(link, stream::iter(ttls.clone().into_keys()).boxed()).await?;
         self.renewals(|seen| seen.note_sample());
-        // An id may have been granted again, for longer.
+        // An ID may have been granted again with a longer TTL.
         let longer = observed.iter().filter(|(time, _)| time.granted_ttl > ttls[&time.id]);
         let longer = longer.map(|(time, _)| full(time.id, time.granted_ttl)).collect();
         self.mirror_leases(longer, Vec::new()).await
     }
 
-    /// The times of leases at the source, each with whether it has been renewed since the last
-    /// look.
+    /// Queries the source for the TTLs of `ids`, and flags each lease that was renewed since the
+    /// last poll.
     pub(crate) async fn observe(
         &self,
         link: &Link,
@@ -119,8 +120,8 @@ impl Duty {
         ids.map(ask).buffer_unordered(CALLS_AT_ONCE).boxed().try_collect().await
     }
 
-    /// Drops the remaining times that a cutover has left in the table. A standby does not learn of
-    /// renewals, so in a failover every lease gets its full time.
+    /// Clears the remaining TTLs that a cutover left in the lease table. A standby does not see
+    /// renewals, so every lease must get its full TTL on failover.
     pub(crate) async fn restore_full_times(&self) -> Result<(), Trouble> {
         let leases = self.now(Freshness::Any).await?.0.leases()?;
         let shortened = leases.iter().filter(|lease| lease.remaining_secs.is_some());
@@ -128,8 +129,9 @@ impl Duty {
         self.mirror_leases(put, Vec::new()).await
     }
 
-    /// Refuses a rollback after which a lease would end early: its id was granted again for longer,
-    /// and the source has the earlier one. One without keys is replaced there.
+    /// Rejects a rollback that would expire a lease early, because its ID was granted again with a
+    /// longer TTL while the source still has the old lease. A lease without keys is replaced
+    /// instead.
     pub(crate) async fn refuse_shorter_leases(&self, link: &Link) -> Result<(), Trouble> {
         let ttls = self.leases_here(Freshness::Any).await?;
         let there: Vec<_> =
@@ -137,8 +139,8 @@ impl Duty {
         for LeaseTimeToLiveResponse { id, granted_ttl, .. } in there {
             if (1..ttls[&id]).contains(&granted_ttl) && !revoke_if_unused(link, id).await? {
                 return Err(Trouble::Hindered(format!(
-                    "lease {id:016x} has {} s here and {granted_ttl} s at the source, and could end \
-                     early; revoke it, or use --force",
+                    "lease {id:016x} has {} s here and {granted_ttl} s at the source, and could \
+                     expire early; revoke it, or use --force",
                     ttls[&id]
                 )));
             }
@@ -146,9 +148,9 @@ impl Duty {
         Ok(())
     }
 
-    /// What differs, and the leases that were here before.
+    /// Returns the difference from the source, and the TTLs of the local leases.
     async fn find_leases(&self, link: &Link) -> Result<(Found, HashMap<i64, i64>), Trouble> {
-        // First, so that a lease that is granted through a member meanwhile is not taken for gone.
+        // Read local leases first, so that a concurrent grant is not mistaken for a revoked lease.
         let here = self.leases_here(Freshness::Any).await?;
         link.head().await?;
         let ids: HashSet<i64> = link.leases().await?.into_iter().collect();
@@ -160,8 +162,8 @@ impl Duty {
         Ok((Found { ids, put, gone }, here))
     }
 
-    /// The same behind a fence, for all leases, with the time that they have left if
-    /// `none_is_renewed`. `None` if one is ending right now.
+    /// Like `diff_leases`, for use under the write fence. Includes all leases, with their remaining
+    /// TTLs if `no_renewals`. Returns `None` if a lease is expiring at this moment.
     pub(crate) async fn find_last_leases(
         &self,
         link: &Link,
@@ -210,20 +212,21 @@ impl Duty {
         }
     }
 
-    /// Keeps the source's leases from ending by themselves, which would make revisions there that
-    /// are none of ours. Errors are those of the replay, which tells them.
+    /// Keeps renewing the source's leases, since an expiry would create a revision that exists only
+    /// there. Errors are ignored because the reverse sync hits and reports the same ones.
     pub(crate) async fn hold_leases(&self) {
         let mut due = HashMap::new();
         loop {
             if self.hold_once(&mut due).await.is_err() {
-                // It may be another etcd by the time it answers.
+                // A different etcd may be at the address after reconnecting.
                 due.clear();
             }
             sleep(HOLD_TURN).await;
         }
     }
 
-    /// `due`: when each lease is to be renewed, which is after a quarter of its time.
+    /// Runs one renewal round. `due` holds each lease's next renewal time, a quarter of its TTL
+    /// after the last.
     async fn hold_once(&self, due: &mut HashMap<i64, Instant>) -> Result<(), Trouble> {
         let link = self.verified_link().await?;
         let (now, there) = (Instant::now(), link.leases().await?);
@@ -239,8 +242,8 @@ impl Duty {
             self.renewals(|seen| seen.renewing(id, Some(ttl)));
             due.insert(id, now + Duration::from_secs(ttl.unsigned_abs()) / 4);
         }
-        // The source has promised a forgotten client more time. The next renewal makes up for one
-        // that fails.
+        // A client that still uses the source has renewed these leases, so renew them locally too.
+        // The next round makes up for a failure.
         let renewed = observed
             .into_iter()
             .filter_map(|(time, is_renewed)| LeaseId::from_wire(time.id).filter(|_| is_renewed));
@@ -252,24 +255,25 @@ impl Duty {
         Ok(())
     }
 
-    /// Grants at the source what it lacks of our leases, and revokes those of `there` that have
-    /// ended here and have lost their keys there.
+    /// Grants the local leases that the source lacks. Revokes the leases in `remote` that are gone
+    /// locally and no longer have keys on the source.
     pub(crate) async fn push_leases(&self, link: &Link, there: Vec<i64>) -> Result<(), Trouble> {
-        // After the source's list: if this epoch still lasts, no client has granted one of those.
+        // Read after the source's list: if the epoch is unchanged, no client granted any of those
+        // leases.
         let mut here = self.leases_here(Freshness::Linearizable).await?;
         let gone: Vec<i64> = there.into_iter().filter(|id| here.remove(id).is_none()).collect();
         grant(link, here.into_iter().collect()).await?;
         if gone.is_empty() {
             return Ok(());
         }
-        // No revision that is still to be repeated may name them.
+        // Revisions that are not yet synced may still refer to these leases.
         self.until_replayed(self.head(), HOLD_TURN).await?;
         let revoke = |id| async move { revoke_if_unused(link, id).await.map(drop) };
         Ok(stream::iter(gone).map(Ok).try_for_each_concurrent(CALLS_AT_ONCE, revoke).await?)
     }
 }
 
-/// Whether a lease is gone from the source afterwards. It stays if it has keys.
+/// Revokes a lease on the source unless it has keys. Returns whether the lease is gone.
 async fn revoke_if_unused(link: &Link, id: i64) -> Result<bool, source_client::Error> {
     if !link.call(LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
         return Ok(false);

@@ -1,5 +1,5 @@
-//! Data of the source that shows it to allow larger requests than this cluster does. etcd does not
-//! tell its flags.
+//! Detects source data that exceeds the local request limits. etcd does not expose its flags, so
+//! its limits are inferred from the data.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
@@ -20,16 +20,16 @@ use crate::{
 };
 use base::proto::{connect::MirroredRevision, etcdserverpb::RangeRequest, mvccpb::KeyValue};
 
-/// How long a cutover waits until all values have been read.
+/// Time that a cutover waits for the scan of all values.
 const SCAN_WAIT: Duration = Duration::from_secs(120);
 
-/// What has been found so far.
+/// Evidence collected so far.
 #[derive(Clone, Default)]
 pub(crate) struct Limits {
     pub(crate) is_scanned: bool,
-    /// Some keys that have had too large a value.
+    /// A bounded sample of keys that have had an oversized value.
     large: BTreeSet<Bytes>,
-    /// The most puts of a revision that this leader has followed.
+    /// The most puts in any revision that this leader has mirrored.
     puts: usize,
 }
 
@@ -48,7 +48,7 @@ fn is_large(kv: &KeyValue, bytes_max: usize) -> bool {
 }
 
 impl Duty {
-    /// Reads all current values once for each copy, and then waits.
+    /// Scans all current values once per snapshot copy. Returns only on error.
     pub(crate) async fn scan_limits(&self) -> Result<Infallible, Trouble> {
         if !self.progress.borrow().limits.is_scanned {
             let (view, bytes_max) =
@@ -86,7 +86,7 @@ impl Duty {
         });
     }
 
-    /// Refuses a cutover after which a key could not be updated.
+    /// Rejects a cutover if any value is too large to update locally.
     pub(crate) async fn refuse_large_values(&self) -> Result<(), Trouble> {
         let mut progress = self.progress.subscribe();
         let scanned = async { progress.wait_for(|now| now.limits.is_scanned).await.is_ok() };
@@ -95,7 +95,7 @@ impl Duty {
         self.large_values(view.keys())?.map_or(Ok(()), |why| Err(Trouble::Hindered(why)))
     }
 
-    /// A sentence about the current values that are too large.
+    /// Returns a message listing the keys whose current values are too large, if any.
     pub(crate) fn large_values(&self, view: &mvcc::View) -> Result<Option<String>, mvcc::Error> {
         let (suspects, mut keys) = (self.progress.borrow().limits.large.clone(), Vec::new());
         let bytes_max = self.parts.settings.max_request_bytes;
@@ -111,12 +111,13 @@ impl Duty {
         }))
     }
 
-    /// A sentence about what may exceed a limit. Nested transactions allow more puts.
+    /// Returns a warning if a limit may be exceeded. It is not an error, since nested transactions
+    /// allow more puts.
     pub(crate) fn limits_warning(&self) -> Option<String> {
         let (Limits { is_scanned, puts, .. }, most) =
             (&self.progress.borrow().limits, self.parts.settings.max_txn_ops);
         match is_scanned {
-            false => Some("the sizes of the values have not been checked yet".to_owned()),
+            false => Some("value sizes have not been checked yet".to_owned()),
             true => (*puts > most).then(|| {
                 format!("a transaction at the source has had {puts} puts, and --max-txn-ops here is {most}")
             }),

@@ -1,8 +1,8 @@
-//! Keeping access to the source when the users that it is given would end the connection's login:
-//! its password is changed, it loses the role root, or authentication is enabled and it has none.
+//! Preserves access to the source when syncing users would invalidate the configured login: its
+//! password changes, it loses the root role, or auth is enabled while no login is configured.
 //!
-//! The leader then replaces the login by a user of its own, which exists only at the source. The
-//! new password is replicated before the source hears of it, so any later leader can log in.
+//! The leader then switches to a dedicated user that exists only on the source. The new password is
+//! replicated before it is sent to the source, so any later leader can log in.
 
 use bytes::Bytes;
 use tracing::info;
@@ -21,14 +21,16 @@ use base::proto::{
     etcdserverpb::{AuthUserDeleteRequest, AuthUserGetRequest, AuthUserListRequest},
 };
 
-/// The least that bcrypt allows: 128 random bits need no stretching.
+/// bcrypt's minimum. A password of 128 random bits needs no stretching.
 const BCRYPT_COST: u32 = 4;
 
 impl Duty {
-    /// Replaces the login if this cluster's users would end it. `is_enabled` is the source's state.
+    /// Switches to the dedicated user if syncing `users` would invalidate the login. `is_enabled`
+    /// is whether the source has auth enabled.
     ///
     /// # Errors
-    /// [`Trouble::UsersChange`] once it has; another duty goes on with the new login.
+    /// Fails with [`MigrationError::UsersChanging`] after switching; a new sync task continues with
+    /// the new login.
     pub(crate) async fn secure_login(
         &self,
         link: &Link,
@@ -49,7 +51,7 @@ impl Duty {
                 fallback_password: self.given.password.clone(),
                 ..(*self.given).clone()
             });
-            info!(name = connection.name, user = OWN_USER, "adding a user at a connected cluster");
+            info!(name = connection.name, user = OWN_USER, "adding user on source cluster");
             let set = ConnectionSet { connection: Some(connection), ..Default::default() };
             self.parts.proposer.command(Operation::ConnectionSet(Box::new(set))).await?;
         }
@@ -73,7 +75,7 @@ impl Duty {
             })
             .await);
         }
-        // Its certificate names one of the source's administrators.
+        // Without a user, the client certificate could name any of the source's administrators.
         for name in link.call(AuthUserListRequest {}).await?.users {
             let is_demoted = name != OWN_USER && admin(&name).is_none();
             if is_demoted && has_root(&link.call(AuthUserGetRequest { name }).await?.roles) {
@@ -83,7 +85,7 @@ impl Duty {
         Ok(is_enabled)
     }
 
-    /// The user that the source needs besides this cluster's.
+    /// Returns the dedicated user, if the source needs it in addition to the local users.
     pub(crate) fn own_user(&self) -> Option<User> {
         let password = (self.given.user == OWN_USER).then_some(&self.given.password)?;
         let hash = bcrypt::hash_with_result(password, BCRYPT_COST).ok()?;
@@ -95,7 +97,7 @@ impl Duty {
         })
     }
 
-    /// For a connection that has been deleted. Returns a warning if the user stays.
+    /// Deletes the dedicated user after the connection is deleted. Returns a warning if that fails.
     pub(crate) async fn remove_own_user(&self) -> Option<String> {
         let link = self.source.current().filter(Link::is_verified);
         let remove = async {

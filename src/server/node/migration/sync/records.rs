@@ -1,4 +1,4 @@
-//! What the leader records about the source, for itself and its successors.
+//! Replicated metadata about the source, which survives leader changes.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -11,20 +11,20 @@ use base::proto::{
     etcdserverpb::StatusRequest,
 };
 
-/// Time between two records of the source's position.
+/// Interval at which the source's Raft position is recorded.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// After this time no request of an earlier connection is expected to arrive. Linux gives up
-/// retransmitting after a quarter of it.
+/// Time after which no request from an earlier connection can be expected to arrive. Linux stops
+/// retransmitting after a quarter of this.
 const UNANSWERED_KEPT: Duration = Duration::from_secs(3600);
 
 impl Duty {
-    /// As this member has applied them.
+    /// Returns the locally applied metadata.
     pub(crate) fn notes(&self) -> SourceNotes {
         self.parts.connections.borrow().standby.notes.clone().unwrap_or_default()
     }
 
-    /// Replicates a change of the notes, if it is one.
+    /// Applies `change` to the metadata and replicates the result if it differs.
     pub(crate) async fn change_notes(
         &self,
         change: impl FnOnce(&mut SourceNotes),
@@ -42,9 +42,9 @@ impl Duty {
         Ok(())
     }
 
-    /// Records a position that the source has at least.
+    /// Records a lower bound on the source's Raft position.
     pub(crate) async fn note_position(&self, link: &Link) -> Result<(), Trouble> {
-        // In this order, writes in between make it smaller.
+        // Read the index first, so that concurrent writes can only lower the surplus.
         let index = link.call(StatusRequest {}).await?.raft_applied_index;
         let head = link.head().await?;
         let surplus = index.cast_signed().saturating_sub(head.revision);
@@ -64,11 +64,11 @@ impl Duty {
         }
     }
 
-    /// Whether the source's Raft log is not the one whose position was recorded, as after a restore
-    /// or a loss of its data. `None` if there is no record.
+    /// Returns whether the source's Raft log was reset since its position was recorded, as by a
+    /// restore or data loss. Returns `None` if no position is recorded.
     pub(crate) async fn has_new_log(&self, link: &Link) -> Result<Option<bool>, Trouble> {
         let Some(then) = self.notes().position else { return Ok(None) };
-        // In this order, writes in between make it greater.
+        // Read the revision first, so that concurrent writes can only raise the surplus.
         let revision = link.head().await?.revision;
         let status = link.call(StatusRequest {}).await?;
         let surplus = status.raft_index.cast_signed().saturating_sub(revision);

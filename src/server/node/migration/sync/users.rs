@@ -1,4 +1,4 @@
-//! The same users and roles on both sides. Only a snapshot tells the hashes of passwords.
+//! Sync of users and roles between both sides. Password hashes are available only from a snapshot.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -24,8 +24,8 @@ use base::proto::{
 };
 
 impl Duty {
-    /// Whether the source's users are those here. `None` where all but passwords is the same, and
-    /// it is an etcd 3.4, which does not count changes for its clients.
+    /// Returns whether the source's users match the local ones. Returns `None` for etcd 3.4, which
+    /// does not expose its auth revision, if everything except the passwords is known to match.
     pub(crate) async fn has_same_users(&self, link: &Link) -> Result<Option<bool>, Trouble> {
         let (view, _) = self.now(Freshness::Any).await?;
         match link.call(AuthStatusRequest {}).await {
@@ -43,14 +43,14 @@ impl Duty {
         Ok(if has_same && has_any { None } else { Some(has_same) })
     }
 
-    /// Whether the source lacks changes of users that this cluster has, as far as that can be told.
+    /// Returns whether the source is known to lack auth changes that this cluster has.
     pub(crate) async fn has_older_users(&self, link: &Link) -> Result<bool, Trouble> {
         let here = self.now(Freshness::Any).await?.0.auth()?;
         match link.call(AuthStatusRequest {}).await {
             Err(error) if error.is_unimplemented() => Ok(self.has_new_log(link).await?
                 == Some(true)
                 && self.has_same_users(link).await? == Some(false)),
-            // Enabling authentication makes no revision; disabling it does.
+            // Disabling auth increments the auth revision, but enabling it does not.
             status => Ok(status
                 .map(|it| (it.auth_revision.max(1), it.enabled) < (here.revision, here.enabled))?),
         }
@@ -70,13 +70,13 @@ impl Duty {
         Ok(self.mirror(Change::Users(users)).await?)
     }
 
-    /// Whether the source has been given users as they are here.
+    /// Returns whether the auth state `local` has been pushed to the source.
     pub(crate) fn are_pushed(&self, here: auth::table::State) -> bool {
         self.progress.borrow().users_there == Some(here)
     }
 
-    /// Gives the source the users and roles of this cluster, unless its auth revision shows that it
-    /// has them. What others have changed there is overwritten only with `force`.
+    /// Pushes the local users and roles unless the source's auth revision shows that it has them.
+    /// Direct changes on the source are overwritten only with `force`.
     pub(crate) async fn push_users(&self, link: &Link, force: bool) -> Result<(), Trouble> {
         let _alone = self.locks.users.lock().await;
         let (view, _) = self.now(Freshness::Any).await?;
@@ -124,7 +124,7 @@ impl Duty {
             if here.enabled {
                 self.secure_login(link, there.enabled, &users).await?;
             }
-            // A successor must not take an unfinished push for somebody else's changes.
+            // The next leader must not mistake a partial push for direct changes.
             self.change_notes(|notes| notes.users = None).await?;
             if there.enabled && !here.enabled {
                 link.call(AuthDisableRequest {}).await?;
@@ -140,7 +140,7 @@ impl Duty {
     }
 }
 
-/// Those of a snapshot, without the connection's own.
+/// Returns the users and roles of a snapshot, without the dedicated migration user.
 pub(crate) fn users_of(snapshot: &Received) -> Result<MirroredUsers, Trouble> {
     let mut all = snapshot.users()?;
     all.users.retain(|user| user.name != OWN_USER);
@@ -184,7 +184,7 @@ async fn push_all(
         if other_roles.extract_if(.., |other| *other == name).count() == 0 {
             link.call(AuthRoleAddRequest { name: name.clone() }).await?;
         }
-        // What root may do is not a matter of permissions.
+        // The root role needs no permissions.
         if name != ROOT {
             push_permissions(link, name, role).await?;
         }
@@ -228,7 +228,7 @@ async fn push_permissions(
 async fn push_user(link: &Link, user: User, is_there: bool) -> Result<(), source_client::Error> {
     let name = text(&user.name);
     if !is_there {
-        // etcd ignores a hash here, and would take the empty password.
+        // UserAdd in etcd ignores a hash and would set an empty password, so use a random one.
         let (name, password) = (name.clone(), format!("{:032x}", rand::random::<u128>()));
         link.call(AuthUserAddRequest {
             name,
@@ -244,7 +244,7 @@ async fn push_user(link: &Link, user: User, is_there: bool) -> Result<(), source
             link.call(AuthUserGrantRoleRequest { user: name.clone(), role }).await?;
         }
     }
-    // After the roles, so that the connection's own user never logs in without them.
+    // Set the password after the roles, so that the migration user never logs in without them.
     if !auth::has_no_password(&user) {
         let (name, hashed_password) = (name.clone(), STANDARD.encode(&user.password));
         link.call(AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })

@@ -1,4 +1,4 @@
-//! What the log says when a member is not let in.
+//! Tests for the logging of rejected peers.
 
 use std::fmt::Debug;
 
@@ -11,12 +11,12 @@ use tracing::{
 use super::*;
 use crate::raft::transport::error_log::Trouble;
 
-/// Keeps the warnings, each as its fields with their values.
+/// Captures each warning as a line of `field=value` pairs.
 #[derive(Clone, Default)]
 struct Lines(Arc<Mutex<Vec<String>>>);
 
 impl Lines {
-    /// Whether there is a line with all of these parts.
+    /// Returns whether any line contains all of `parts`.
     fn have(&self, parts: &[&str]) -> bool {
         self.0.lock().unwrap().iter().any(|line| parts.iter().all(|part| line.contains(*part)))
     }
@@ -51,7 +51,8 @@ impl Subscriber for Lines {
 #[tokio::test]
 async fn both_sides_log_the_address_of_the_other_when_one_is_refused() {
     let lines = Lines::default();
-    // For all threads: tracing forgets a line for good that is first met on one without.
+    // Must be global: tracing permanently disables a callsite that is first hit on a thread without
+    // a subscriber.
     tracing::subscriber::set_global_default(lines.clone()).unwrap();
     let two = Node::start(2).await;
     let wiped = Node::start_at(1, 11, "http://127.0.0.1:0", None).await;
@@ -61,5 +62,5 @@ async fn both_sides_log_the_address_of_the_other_when_one_is_refused() {
 
     Trouble::default().tell(two.id, &error);
     let url = format!("url=\"{}\"", two.url);
-    assert!(lines.have(&["another member does not let this one in", &url]), "{:?}", lines.0);
+    assert!(lines.have(&["connection rejected by peer", &url]), "{:?}", lines.0);
 }

@@ -1,4 +1,4 @@
-//! Which connections get in at the peer port, and what happens to others.
+//! Tests for connection admission on the peer port.
 
 use bytes::{BufMut, BytesMut};
 use tokio::{
@@ -34,11 +34,11 @@ fn hello(target: &Node) -> Hello {
     }
 }
 
-/// All that comes until the other side closes the connection, which it must.
+/// Reads until the peer closes the connection. Panics if it stays open.
 async fn rest(stream: &mut (impl Connection + ?Sized)) -> String {
     let mut received = Vec::new();
     let read = timeout(LONG, stream.read_to_end(&mut received)).await;
-    let _ = read.expect("the connection gets closed"); // perhaps by a reset
+    let _ = read.expect("connection is closed"); // may be a reset
     String::from_utf8_lossy(&received).into_owned()
 }
 
@@ -89,7 +89,7 @@ async fn a_wiped_member_can_not_come_back_under_its_id() {
     assert_eq!(call, Err(PeerError::Refused(two.refused(Refusal::IncarnationDiffers))));
     assert!(wiped.gate.refusals.lock().unwrap().contains(&(two.id, Refusal::IncarnationDiffers)));
 
-    two.meet(&wiped); // nor is it taken for the old one when it is dialled
+    two.meet(&wiped); // outgoing connections reject it too
     let call = two.peers.call(wiped.id, Bytes::new(), LONG).await;
     let unrecognised = PeerError::Unrecognised(wiped.refused(Refusal::IncarnationDiffers));
     assert_eq!(call, Err(unrecognised.clone()));
@@ -113,7 +113,7 @@ async fn garbage_is_dropped_and_harms_nobody() {
     ];
     for bytes in garbage {
         let mut stream = dial(&two).await;
-        let _ = stream.write_all(bytes).await; // may be cut off in the middle
+        let _ = stream.write_all(bytes).await; // may be closed mid-write
         assert_eq!(rest(&mut stream).await, "");
     }
     one.echo(&two).await;
@@ -159,7 +159,7 @@ async fn silent_connections_do_not_keep_members_out() {
     one.meet(&two);
     one.echo(&two).await;
     let closed = timeout(HANDSHAKE_TIMEOUT / 2, rest(&mut silent[0])).await;
-    assert_eq!(closed.as_deref(), Ok(""), "the oldest made room before its time was over");
+    assert_eq!(closed.as_deref(), Ok(""), "oldest connection is evicted before its timeout");
 }
 
 #[tokio::test]

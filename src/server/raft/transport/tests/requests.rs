@@ -1,4 +1,4 @@
-//! Requests and replies on the urgent lane.
+//! Tests for requests and replies on the control lane.
 
 use bytes::BytesMut;
 use tokio::{
@@ -48,7 +48,7 @@ async fn many_requests_are_in_flight_and_a_slow_one_holds_up_none() {
     });
     tokio::select! {
         _ = futures::future::join_all(calls) => (),
-        _ = hanging => panic!("answered what hangs"),
+        _ = hanging => panic!("hanging call returned"),
     }
 }
 
@@ -94,7 +94,7 @@ async fn a_lost_connection_fails_its_requests_at_once() {
         let (one, two) = (one.peers.clone(), two.id);
         async move { one.call(two, bytes("hang"), LONG).await }
     });
-    one.echo(&two).await; // sent behind the other
+    one.echo(&two).await; // ordered after the hanging call
     two.peers.shutdown().await;
     assert_eq!(hanging.await.unwrap(), Err(PeerError::Disconnected));
 }
@@ -121,12 +121,12 @@ async fn a_member_that_comes_back_is_reached_again() {
     let mut link = one.peers.link(two.id).unwrap();
     two.peers.shutdown().await;
     let is_down = link.wait_for(|link| matches!(link, Link::Down { .. }));
-    timeout(LONG, is_down).await.expect("a lost member is noticed").unwrap();
+    timeout(LONG, is_down).await.expect("link goes down").unwrap();
     assert_eq!(one.peers.connected(two.id), None);
 
     let two = Node::start_at(2, 20, &two.url.to_string(), None).await;
     let is_up = link.wait_for(|link| matches!(link, Link::Up { .. }));
-    timeout(LONG, is_up).await.expect("it is dialled again").unwrap();
+    timeout(LONG, is_up).await.expect("link is re-established").unwrap();
     assert!(one.peers.connected(two.id).is_some());
     one.echo(&two).await;
 }
@@ -140,7 +140,7 @@ async fn a_member_that_dials_us_is_dialled_at_once() {
         let url = two.url;
         let one = Node::start(1).await;
         one.peers.set_addresses(MemberId(2), vec![url.clone()]);
-        tokio::time::sleep(Duration::from_secs(2)).await; // the pauses grow to a second
+        tokio::time::sleep(Duration::from_secs(2)).await; // the backoff grows to 1 s
         let two = Node::start_at(2, 20, &url.to_string(), None).await;
         let mut link = one.peers.link(two.id).unwrap();
         let started = Instant::now();
@@ -149,7 +149,7 @@ async fn a_member_that_dials_us_is_dialled_at_once() {
         link.wait_for(|link| matches!(link, Link::Up { .. })).await.unwrap();
         *wait = started.elapsed();
     }
-    // The machine may have been busy in one of them.
+    // Use the median in case the machine was busy during one run.
     waits.sort_unstable();
     assert!(waits[1] < Duration::from_millis(500), "{waits:?}");
 }
@@ -182,15 +182,15 @@ async fn a_removed_member_is_cut_off() {
     let unknown = Err(PeerError::Unknown(two.id));
     assert_eq!(one.peers.call(two.id, bytes("echo"), LONG).await, unknown);
     let is_down = link.wait_for(|link| matches!(link, Link::Down { .. }));
-    timeout(LONG, is_down).await.expect("its own connection ends too").unwrap();
+    timeout(LONG, is_down).await.expect("incoming connection is closed too").unwrap();
     let refused = (one.id, Refusal::RemovedMember);
     assert!(two.gate.refusals.lock().unwrap().contains(&refused));
     let error = two.peers.call(one.id, bytes("echo"), LONG).await.unwrap_err();
     assert_eq!(error, PeerError::Refused(one.refused(Refusal::RemovedMember)));
 }
 
-/// Lets member 1 in as member 2 of that format would, and says nothing more. Returns its
-/// connections once there is one on that lane, which is the last.
+/// Starts a fake member 2 that completes handshakes in `format` and then sends nothing. The task
+/// returns all accepted connections once one uses `lane`; that connection is last.
 pub(super) async fn mute_member(
     format: u16,
     lane: Lane,

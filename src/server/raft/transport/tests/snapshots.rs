@@ -1,4 +1,4 @@
-//! Snapshots on their own connections.
+//! Tests for snapshot transfer.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -11,7 +11,7 @@ fn start(meta: &'static str) -> (u64, SnapshotStart) {
     (1, SnapshotStart { vote: VOTE, last: Some(log_id(5)), meta })
 }
 
-/// `count` chunks of 64 KiB, each with other content.
+/// Returns `count` distinct chunks of 64 KiB.
 fn chunks(count: usize) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin {
     stream::iter((0..count).map(|number| Ok(Bytes::from(vec![number as u8; 64 << 10]))))
 }

@@ -1,4 +1,4 @@
-//! Append streams on the replication lane.
+//! Tests for append streams on the replication lane.
 
 use tokio::io::AsyncReadExt;
 
@@ -15,14 +15,14 @@ use crate::raft::{
 };
 
 async fn next(replies: &mut AppendReceiver) -> Option<Result<AppendReply, PeerError>> {
-    timeout(LONG, replies.next()).await.expect("a reply or the end comes")
+    timeout(LONG, replies.next()).await.expect("stream yields a reply or closes")
 }
 
 fn accepted(index: u64) -> Option<Result<AppendReply, PeerError>> {
     Some(Ok(AppendReply::Accepted(Some(log_id(index)))))
 }
 
-/// Sends until the window is full; how many requests were handed over.
+/// Sends until the window is full and returns the number of requests sent.
 async fn fill(sender: &AppendSender, payload_bytes: usize) -> u64 {
     for index in 0.. {
         let send = sender.send(append_request(index, payload_bytes));
@@ -48,7 +48,7 @@ async fn replies_come_in_the_order_of_requests() {
         for index in 0..3000 {
             assert_eq!(next(&mut replies).await, accepted(index));
         }
-        assert_eq!(next(&mut replies).await, None, "it ends when all is answered");
+        assert_eq!(next(&mut replies).await, None, "stream closes after the last reply");
     };
     tokio::join!(send, receive);
 }
@@ -56,7 +56,7 @@ async fn replies_come_in_the_order_of_requests() {
 #[tokio::test]
 async fn a_full_window_holds_up_the_sender() {
     let (mut one, two) = pair().await;
-    one.peers = patient(&one).await; // the stream must not die while it is held up
+    one.peers = patient(&one).await; // must not time out while blocked
     one.meet(&two);
     two.handler.append_permits.forget_permits(Semaphore::MAX_PERMITS);
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
@@ -72,7 +72,7 @@ async fn a_full_window_holds_up_the_sender() {
         sender.send(append_request(sent + index, 10)).await.unwrap();
     }
     let full = timeout(Duration::from_millis(200), sender.send(append_request(0, 10))).await;
-    assert!(full.is_err(), "five replies make room for five requests");
+    assert!(full.is_err(), "5 replies free exactly 5 slots");
 }
 
 #[tokio::test]
@@ -98,7 +98,7 @@ async fn replies_that_nobody_takes_hold_up_the_sender() {
     }
 }
 
-/// Another set of connections of the same member, which waits longer before a peer is dead.
+/// Restarts the transport of `node` with a long `dead_after`.
 async fn patient(node: &Node) -> Peers {
     node.peers.shutdown().await;
     Peers::new(Options {
@@ -117,7 +117,7 @@ async fn patient(node: &Node) -> Peers {
 async fn a_stream_without_replies_is_dead() {
     let (one, two) = pair().await;
     let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
-    tokio::time::sleep(2 * DEAD_AFTER).await; // silence is no fault while nothing is asked
+    tokio::time::sleep(2 * DEAD_AFTER).await; // an idle stream does not time out
     sender.send(append_request(1, 10)).await.unwrap();
     assert_eq!(next(&mut replies).await, accepted(1));
 
@@ -151,13 +151,13 @@ async fn a_conflict_ends_the_stream_and_not_the_connection() {
         let (sender, mut replies) = one.peers.append_stream(two.id).await.unwrap();
         sender.send(append_request(round, 10)).await.unwrap();
         sender.send(append_request(CONFLICT_AT, 10)).await.unwrap();
-        let _ = sender.send(append_request(round, 10)).await; // under way when the conflict comes
+        let _ = sender.send(append_request(round, 10)).await; // in flight during the conflict
         assert_eq!(next(&mut replies).await, accepted(round));
         let conflict = Some(Ok(AppendReply::Conflict(log_id(CONFLICT_AT))));
         assert_eq!(next(&mut replies).await, conflict);
         assert_eq!(next(&mut replies).await, None);
     }
-    assert_eq!(two.peers.shared.incoming.count(), 2, "urgent and replication, each dialled once");
+    assert_eq!(two.peers.shared.incoming.count(), 2, "one connection per lane");
 }
 
 #[tokio::test]
@@ -225,7 +225,7 @@ async fn a_lost_connection_ends_the_stream() {
     for _ in 0..10 {
         assert_eq!(one.peers.append_stream(two.id).await.unwrap_err(), error);
     }
-    assert!(started.elapsed() < Duration::from_secs(1), "it fails at once");
+    assert!(started.elapsed() < Duration::from_secs(1), "must fail fast");
 }
 
 #[tokio::test]
@@ -243,7 +243,7 @@ async fn a_connection_is_there_before_a_stream_and_outlives_silence() {
     eventually(|| two.peers.shared.incoming.count() == 2).await;
     tokio::time::sleep(5 * DEAD_AFTER).await;
     let _stream = one.peers.append_stream(two.id).await.unwrap();
-    assert_eq!(two.peers.shared.incoming.entered(), 2, "urgent and replication, dialled once");
+    assert_eq!(two.peers.shared.incoming.entered(), 2, "one connection per lane");
 }
 
 #[tokio::test]
@@ -254,7 +254,7 @@ async fn a_silent_connection_without_a_stream_is_given_up() {
     let mut streams = timeout(LONG, accepted).await.unwrap().unwrap();
     let mut received = Vec::new();
     let closed = streams.last_mut().unwrap().read_to_end(&mut received);
-    timeout(LONG, closed).await.expect("it is closed").unwrap();
+    timeout(LONG, closed).await.expect("connection is closed").unwrap();
 }
 
 #[tokio::test]

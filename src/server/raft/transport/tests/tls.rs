@@ -1,4 +1,4 @@
-//! TLS between members: both sides show a certificate.
+//! Tests for mutual TLS between members.
 
 use arc_swap::ArcSwap;
 use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
@@ -11,7 +11,7 @@ use rustls::{
 
 use super::*;
 
-/// An authority with one certificate for 127.0.0.1.
+/// A CA and one leaf certificate, by default for 127.0.0.1.
 struct Authority {
     root: CertificateDer<'static>,
     leaf: CertificateDer<'static>,
@@ -24,7 +24,7 @@ impl Authority {
         authority
     }
 
-    /// The same authority with a certificate for each of these hosts.
+    /// Issues one certificate per host from a single CA.
     fn for_hosts<const N: usize>(hosts: [&str; N]) -> [Authority; N] {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -41,7 +41,7 @@ impl Authority {
         })
     }
 
-    /// Shows this authority's certificate and trusts those of `trusted`.
+    /// Returns a client config that presents this certificate and trusts the CA `trusted`.
     fn client(&self, trusted: &Authority) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
@@ -101,7 +101,7 @@ async fn members_with_certificates_of_one_authority_talk() {
 async fn nobody_gets_in_with_another_certificate_or_none() {
     let (authority, other) = (Authority::new(), Authority::new());
     let two = start(2, authority.tls()).await;
-    // Trusts the server and shows a certificate that the server does not trust.
+    // Trusts the server, but presents a certificate that the server does not trust.
     let client = other.client(&authority);
     let foreign = Tls { client: Arc::new(move || Arc::clone(&client)), ..other.tls() };
     let one = start(1, foreign).await;
@@ -160,7 +160,7 @@ async fn certificates_can_change_while_members_run() {
     one.echo(&two).await;
     client.store(after.client(&after));
     server.store(after.server());
-    one.echo(&two).await; // over the connection that there is
+    one.echo(&two).await; // uses the existing connection
     let three = start(3, after.tls()).await;
     three.meet(&two);
     three.echo(&two).await;

@@ -1,11 +1,11 @@
-//! Clusters in a few letters, and the step for member 9.
+//! Tests of the join rules. The joining member always has ID 9.
 
 use super::*;
 use crate::membership::Labels;
 use base::proto::etcdserverpb::Member;
 
-/// A word for each member: its id, then its name and its address as a letter each, then `l` for a
-/// learner, `-` for each minute of silence, `~` if it is behind, and `z` if it is in the zone.
+/// Parses one word per member: its ID, a letter each for name and host, then flags. `l` marks a
+/// learner, each `-` a minute of downtime, `~` a lagging member, and `z` a member in the zone.
 fn cluster(words: &str) -> (Members, Seen) {
     let (silent, in_step, voters) = Default::default();
     let (mut members, minute) = (Members::default(), Duration::from_mins(1));
@@ -52,7 +52,7 @@ fn asked(who: &str) -> JoinAsked {
     }
 }
 
-/// `who` is the name, the address and the zone of the one that joins.
+/// `joiner` gives the name, host and zone of the joining member.
 #[track_caller]
 fn check(words: &str, who: &str, expected: &str) {
     let (members, seen) = cluster(words);
@@ -75,7 +75,7 @@ fn one_at_another_address_is_in_step_before_its_namesake_goes() {
     check("1aa 2bb 3cc-", "cd", "Add");
     check("1aa 2bb 3cc- 9cdl~", "cd", "catching up");
     check("1aa 2bb 3cc- 9cdl", "cd", "Remove(MemberId(3))");
-    check("1aa 2bb 3cc 9cdl", "cd", "has not fallen silent");
+    check("1aa 2bb 3cc 9cdl", "cd", "is still active");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn one_of_a_new_name_takes_a_place_in_its_zone_only_after_the_set_time() {
 
 #[test]
 fn nobody_goes_who_runs_or_whom_the_quorum_needs_and_never_two_at_once() {
-    check("1aa 2bb 3cc", "cc", "has not fallen silent");
+    check("1aa 2bb 3cc", "cc", "is still active");
     check("1aa 2bb 3cc-", "bc", "the name of one member and the peer URL of another");
     check("1aa 2bb- 3cc-", "cc", "no quorum");
     check("1aa 2bb 3cc 4dd- 8eel", "dd", "e is joining");

@@ -1,4 +1,4 @@
-//! The transactions are sent to a second store, as a source would take them.
+//! Tests that apply the generated transactions to a second store, which stands in for the source.
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
@@ -41,7 +41,7 @@ impl Store {
         self.1.revision().get()
     }
 
-    /// The revision that a chain has made here.
+    /// Executes `chain` and returns the revision that it applied, if any.
     fn take(&mut self, chain: &Chain) -> Option<i64> {
         let before = self.revision();
         let made = made(&self.txn(chain.txn.clone()), chain.last);
@@ -49,7 +49,7 @@ impl Store {
         made
     }
 
-    /// The chains of the round that follows a revision.
+    /// Returns the chains of the round after revision `done`.
     fn round(&self, done: i64, round: usize, chain: usize) -> Vec<Chain> {
         after(&self.view(), done, Pace::of(round, chain)).unwrap().chains
     }
@@ -70,7 +70,7 @@ fn delete(key: &str, range_end: &str) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
-/// Revisions that put or delete one or two of a few keys.
+/// Returns a store whose revisions each put or delete 1 or 2 of `keys` keys.
 fn random_store(random: &mut StdRng, keys: u64) -> Store {
     let mut store = Store::new();
     while store.revision() < 60 {
@@ -151,7 +151,7 @@ fn requests_out_of_turn_cost_a_revision_each_as_far_as_chains_reach() {
 
 #[test]
 fn chains_and_rounds_end_where_the_source_would_refuse_or_suffer() {
-    // Of the first chain, and of the round.
+    // Returns the lengths of the first chain and of the round.
     let lengths = |change: fn(usize) -> Vec<Request>| {
         let chains = store_of(20, change).round(1, 128, 16);
         assert!(chains.iter().all(|chain| allowance(&chain.txn) <= OPERATIONS_MAX));
