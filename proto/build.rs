@@ -1,10 +1,9 @@
-//! Generates from `proto/`, without needing protoc: the message and service types; the list of
-//! commands and the newest format; and the descriptors of the client API, by which the JSON gateway
-//! reads and writes messages.
+//! Generates code from `proto/` without protoc: message and service types, the command list, the
+//! newest format number, and the client API descriptors used by the JSON gateway.
 
 use std::{env, fs, path::PathBuf};
 
-/// From `src/base`, whose build script this is.
+/// Relative to `src/base`, the crate that uses this build script.
 const PROTO: &str = "../../proto";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -31,7 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let generated = PathBuf::from(env::var("OUT_DIR")?);
     let formats = services.file.iter().flat_map(|file| &file.enum_type);
     let formats = formats.filter(|it| it.name() == "Format").flat_map(|format| &format.value);
-    let newest = formats.map(|format| format.number()).max().ok_or("no enum is called Format")?;
+    let newest = formats.map(|format| format.number()).max().ok_or("enum Format not found")?;
     fs::write(generated.join("newest_format"), newest.to_string())?;
 
     let command = services.file.iter().flat_map(|file| &file.message_type);
@@ -41,13 +40,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let commands: String =
         operations.map(|field| format!("{} {:?} ", variant(field.name()), field.name())).collect();
     let each_command = format!(
-        "/// Gives a macro all commands: their variants of [`command::command::Operation`] and their \
-         names.\n#[macro_export]\nmacro_rules! each_command {{\n    \
-         ($with:ident) => {{ $with! {{ {commands} }} }};\n}}\n"
+        "/// Invokes a macro with each command's [`command::command::Operation`] variant and \
+         name.\n#[macro_export]\nmacro_rules! each_command {{\n    ($with:ident) => {{ $with! {{ \
+         {commands} }} }};\n}}\n"
     );
     fs::write(generated.join("each_command.rs"), each_command)?;
 
-    // People write these as JSON.
+    // Operators write these messages as JSON.
     let as_json = "#[derive(serde::Serialize, serde::Deserialize)] \
                    #[serde(default, deny_unknown_fields, rename_all = \"camelCase\")]";
     ["Budgets", "Database", "Container", "Limit"]
@@ -57,11 +56,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         })
         .bytes(".")
         .codec_path("crate::proto::Codec")
-        // An event goes to many watchers, so it is shared and encoded once.
+        // An event fans out to many watchers, so it is shared and encoded once.
         .extern_path(".mvccpb.Event", "crate::proto::SharedEvent")
         .extern_path(".mvccpb", "crate::proto::mvccpb")
         .extern_path(".authpb", "crate::proto::authpb")
-        // Large and rare, among what is small and moved about all the time.
+        // Box large, rare fields to keep the frequently moved messages small.
         .boxed(".orrery.Command.operation.connection_set")
         .boxed(".orrery.Command.stamp")
         .boxed(".orrery.MemberPublish.history")
@@ -74,7 +73,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".orrery.Limit.bytes",
             "#[serde(deserialize_with = \"crate::size::deserialize\")]",
         )
-        // It holds secrets.
+        // `Source` contains credentials.
         .skip_debug([".orrery.Source"])
         .compile_fds(services)?;
 
@@ -85,7 +84,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// What prost makes of a field's name: `DeleteRange` for `delete_range`.
+/// Returns prost's variant name for a field: `DeleteRange` for `delete_range`.
 fn variant(name: &str) -> String {
     let words = name.split('_').filter_map(|word| word.split_at_checked(1));
     words.map(|(first, rest)| first.to_uppercase() + rest).collect()

@@ -1,22 +1,22 @@
-//! Files of bbolt, the store that etcd keeps its data in: written in one pass, and read.
+//! Reader and single-pass writer for bbolt, etcd's storage format. Hand-written because the files
+//! and the errors on open must match Go's bbolt exactly.
 //!
-//! **Format** (all integers little-endian). A file is a row of pages of one size. A page has a
-//! header of 16 bytes: its number (u64), its kind (u16), how many elements it has (u16), how many
-//! pages after it belong to it because it is larger than one (u32). Then come its elements, 16
-//! bytes each, and then their keys and values; where an element's key lies is counted from the
+//! **Format** (all integers little-endian). A file is a sequence of fixed-size pages. Each page has
+//! a 16-byte header: page id (u64), type (u16), element count (u16) and overflow page count (u32).
+//! The 16-byte elements follow, then their keys and values. Key offsets are relative to the
 //! element.
 //!
 //! ```text
 //! leaf     flags (1: the value is a bucket), offset, key length, value length   u32 each
-//! branch   offset, key length (u32 each), page (u64); the key is the page's first
-//! freelist u64 each: unused pages
-//! meta     magic, version, page size, flags (u32 each), root bucket, freelist's page,
-//!          number of pages, transaction (u64 each), FNV-64a of all that (u64)
-//! bucket   root page, sequence (u64 each); root 0: the page follows right here
+//! branch   offset, key length (u32 each), child page (u64); the key is the child's first
+//! freelist u64 each: free pages
+//! meta     magic, version, page size, flags (u32 each), root bucket, freelist page,
+//!          page count, txid (u64 each), FNV-64a of the preceding fields (u64)
+//! bucket   root page, sequence (u64 each); root 0: the page follows inline
 //! ```
 //!
-//! Pages 0 and 1 are metas, of which the valid one with the newer transaction counts. The root
-//! bucket holds the named buckets.
+//! Pages 0 and 1 are meta pages; the valid one with the higher txid is used. The root bucket holds
+//! the named buckets.
 
 mod read;
 mod write;
@@ -29,7 +29,7 @@ use std::io;
 pub use read::{Database, Row, Rows};
 pub use write::{Bucket, Writer};
 
-/// Page size of the files that are written here, on any machine: etcd on amd64 writes the same.
+/// Page size of written files on every platform. Matches etcd on amd64.
 const PAGE_BYTES: usize = 4096;
 
 const MAGIC: u32 = 0xED0C_DAED;
@@ -38,10 +38,10 @@ const VERSION: u32 = 2;
 const PAGE_HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
 const BUCKET_BYTES: usize = 16;
-/// A meta without its checksum.
+/// Size of a meta, excluding its checksum.
 const META_BYTES: usize = 56;
 
-/// The flag of a leaf's element whose value is a bucket.
+/// Flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,20 +57,20 @@ enum Kind {
 pub enum Error {
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// In bbolt's words: there is no usable meta.
+    /// No valid meta page. The message matches bbolt's.
     #[error("{0}")]
     NotBbolt(&'static str),
     #[error("page {page}: {what}")]
     Corrupt { page: u64, what: &'static str },
 }
 
-/// Where everything begins.
+/// Contents of a meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Meta {
     page_bytes: u32,
     root: u64,
     freelist: u64,
-    /// How many pages there are.
+    /// Total page count.
     pages: u64,
     transaction: u64,
 }
@@ -88,7 +88,7 @@ impl Meta {
         out
     }
 
-    /// # Errors What bbolt says of such a meta.
+    /// Decodes a meta, or returns bbolt's error message if it is invalid.
     fn decode(bytes: &[u8]) -> Result<Meta, &'static str> {
         let word = |at| u32_at(bytes, at).ok_or("invalid database");
         let long = |at| u64_at(bytes, at).ok_or("invalid database");
@@ -111,7 +111,7 @@ impl Meta {
     }
 }
 
-/// FNV-1a, whose 64 bits are enough to notice a torn page.
+/// Computes 64-bit FNV-1a, which is sufficient to detect a torn page.
 fn fnv64a(bytes: &[u8]) -> u64 {
     let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3);
     bytes.iter().fold(0xCBF2_9CE4_8422_2325, mix)

@@ -1,5 +1,4 @@
-//! A member's data directory: taken by one process, and known to belong to one member of one
-//! cluster.
+//! A member's data directory, locked by one process and bound to one member of one cluster.
 
 mod history;
 mod quarantine;
@@ -28,17 +27,17 @@ pub use records::Noted;
 pub use recovery::given_up;
 pub use restore::{LOST_AND_FOUND, Restoring};
 
-/// The newest format of everything under the directory that this program reads.
+/// The newest data directory format that this release can read.
 pub const FORMAT: u32 = Format::NEWEST.0 as u32;
 
-/// The format of a directory that holds keys.
+/// Base format of a regular member's directory.
 const WITH_KEYS: u32 = 1;
 
-/// The format of a witness's directory: a program that does not know witnesses would take it for
-/// that of a member whose store is empty.
+/// Base format of a witness's directory. Releases without witness support must reject it, or they
+/// would treat it as a member with an empty store.
 const OF_WITNESS: u32 = 2;
 
-/// Tells what the directory is. Names in it are on disk, so they never change.
+/// Identifies the directory. Its JSON keys are part of the on-disk format and must not change.
 const IDENTITY_FILE: &str = "orrery.json";
 const LOCK_FILE: &str = "lock";
 
@@ -51,30 +50,30 @@ pub struct DataDir {
     _lock: Flock<File>,
 }
 
-/// The identity file's content.
+/// Contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
-    /// What a program must know to open the directory: see [`Noted`].
+    /// The format required to open the directory. See [`IdentityFile`].
     format: u32,
-    /// Made with the directory, so that a member that lost its data is not taken for what it was.
-    /// In hex, as are the ids: JSON's numbers are not safe beyond 53 bits.
+    /// Generated with the directory, so that a member that lost its data can be detected. Stored in
+    /// hex, like the ids, because JSON numbers are unsafe beyond 53 bits.
     #[serde(with = "hex")]
     incarnation: u64,
     /// `--initial-cluster-token` of the first start.
     token: String,
-    /// No keys are held here.
+    /// A witness stores no keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     witness: bool,
-    /// Unknown until the member has learned which member of which cluster it is.
+    /// `None` until the member has learned its cluster and member ids.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Ids>,
-    /// The URLs that flags last gave the member; the membership list is newer. May be missing.
+    /// The last advertised URLs from the flags, if recorded. The membership list supersedes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     advertised: Vec<String>,
-    /// Set while the member is to become a cluster of its own: what that is to be.
+    /// Set while a forced recovery is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     recovering: Option<recovery::Next>,
-    /// The clusters that the member was in before it became one of its own, oldest first.
+    /// Cluster ids before each forced recovery, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     formerly: Vec<recovery::Former>,
 }
@@ -94,12 +93,12 @@ pub enum Error {
     #[error("--data-dir {path} is in use by another process", path = .0.display())]
     InUse(PathBuf),
     #[error(
-        "--data-dir {path} holds data of etcd; import it with `orrery snapshot restore` into a new \
-         directory, or go on here with --adopt-etcd-data",
+        "--data-dir {path} contains etcd data; import it with `orrery snapshot restore` into a \
+         new directory, or convert it with --adopt-etcd-data",
         path = .0.display()
     )]
     OfEtcd(PathBuf),
-    /// etcdutl's words.
+    /// Matches etcdutl's message.
     #[error("data-dir {0:?} not empty or could not be read")]
     NotEmpty(PathBuf),
     #[error(
@@ -129,27 +128,27 @@ pub enum Error {
     )]
     OtherMember { path: PathBuf, found: Identity, given: Identity },
     #[error(
-        "--role={given}: --data-dir {path} belongs to {found}, and stays so; remove the member from \
-         the cluster and add it again, with a new --data-dir",
+        "--role={given}: --data-dir {path} belongs to {found} and cannot change role; remove the \
+         member from the cluster and add it again, with a new --data-dir",
         path = .path.display(), given = .given.name()
     )]
     OtherRole { path: PathBuf, found: &'static str, given: Role },
 }
 
-/// The token that the member was started with.
+/// The member's `--initial-cluster-token`.
 #[derive(Clone, Copy, Debug)]
 pub struct Token<'a> {
     pub value: &'a str,
-    /// It was asked for, so another one in the directory is a mistake. A default is not compared
-    /// with the directory's: etcd looks at the token only when a member begins.
+    /// True if set explicitly, in which case it must match the stored token. The default is not
+    /// compared, because etcd uses the token only at bootstrap.
     pub is_set: bool,
 }
 
 impl DataDir {
-    /// Takes the directory, making it (for its owner alone) if it is not there.
+    /// Opens and locks the directory, creating it with mode 0700 if needed.
     ///
     /// # Errors
-    /// A directory that is refused is left as it was.
+    /// Fails if the directory is in use or incompatible. A rejected directory is left unmodified.
     pub fn open(path: &Path, token: Token<'_>) -> Result<DataDir, Error> {
         let at = |error| Error::Io { path: path.to_owned(), error };
         refuse_etcd(path)?;
@@ -157,8 +156,7 @@ impl DataDir {
         check(path, token)?;
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
         let lock = take(path)?;
-        // Once more under the lock: another process may have made the directory's identity
-        // meanwhile.
+        // Check again under the lock: another process may have just created the identity file.
         let owner = match check(path, token)? {
             Some(owner) => owner,
             None => {
@@ -182,8 +180,8 @@ impl DataDir {
         Ok(DataDir { path: path.to_owned(), owner, noted, _lock: lock })
     }
 
-    /// Whether the directory holds a member that knows its cluster. Only looks; a directory that
-    /// cannot be opened is refused when it is opened.
+    /// Returns true if the directory is bound to a member. Read-only; an unusable directory is
+    /// reported by [`DataDir::open`] instead.
     pub fn holds_member(path: &Path) -> bool {
         matches!(read(path), Ok(Some(Owner { member: Some(_), .. })))
     }
@@ -192,26 +190,26 @@ impl DataDir {
         &self.path
     }
 
-    /// Where the Raft log goes.
+    /// Returns the Raft log directory.
     pub fn log(&self) -> PathBuf {
         self.path.join("log")
     }
 
-    /// Where the state goes.
+    /// Returns the RocksDB directory.
     pub fn state(&self) -> PathBuf {
         self.path.join("state")
     }
 
-    /// Where snapshots are received and prepared.
+    /// Returns the directory for incoming and outgoing snapshots.
     pub fn snapshots(&self) -> PathBuf {
         self.path.join("snapshots")
     }
 
-    /// Makes all that holds keys or values private: earlier releases left the mode to the umask.
-    /// The directory itself keeps its mode, since it may be a mount point that others use too.
+    /// Restricts all paths that hold keys or values to the owner; earlier releases relied on the
+    /// umask. The data directory itself keeps its mode, because it may be a shared mount point.
     ///
     /// # Errors
-    /// The first path whose mode can't be changed. All others have been changed.
+    /// Returns the first path whose mode cannot be changed, after processing all others.
     pub fn make_private(&self) -> Result<(), (PathBuf, io::Error)> {
         let entries = std::fs::read_dir(&self.path).into_iter().flatten().flatten();
         let aside = entries.filter(|entry| is_set_aside(&entry.file_name()));
@@ -220,22 +218,22 @@ impl DataDir {
         paths.map(|path| permissions::make_private(&path)).fold(Ok(()), Result::and)
     }
 
-    /// Made with the directory: a different number means another life of the member.
+    /// Returns the random number generated with the directory. It changes if the data is recreated.
     pub fn incarnation(&self) -> u64 {
         self.owner.incarnation
     }
 
-    /// What is noted while the member runs.
+    /// Returns a handle for updating the identity file at runtime.
     pub fn noted(&self) -> Noted {
         self.noted.clone()
     }
 
-    /// `None` until [`DataDir::bind`].
+    /// Returns the cluster and member ids, or `None` before [`DataDir::bind`].
     pub fn identity(&self) -> Option<Identity> {
         self.owner.identity()
     }
 
-    /// Durably notes which member's data this is, or checks it if it has been noted before.
+    /// Persists the member's identity, or verifies it if one is already stored.
     pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
         let path = &self.path;
         match self.identity() {
@@ -248,8 +246,8 @@ impl DataDir {
         }
     }
 
-    /// Durably notes whether keys are held here, or checks it if the directory has a member: one
-    /// that has held none would serve an empty store.
+    /// Persists whether the member is a witness, or verifies it if the directory is already bound:
+    /// a former witness would serve an empty store.
     pub fn hold(&mut self, role: Role) -> Result<(), Error> {
         let witness = role == Role::Witness;
         if witness == self.owner.witness {
@@ -279,14 +277,14 @@ impl Owner {
     }
 }
 
-/// Whether etcd has kept its log in this directory.
+/// Returns true if `dir` contains etcd WAL files.
 pub fn has_etcd_log(dir: &Path) -> bool {
     let mut files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
 }
 
-/// etcd keeps its log in `member/wal`, where `--wal-dir` may have put ours, and its store in
-/// `member/snap/db`.
+/// Rejects an etcd data directory. etcd keeps its store in `member/snap/db` and its WAL in
+/// `member/wal`, which may instead hold our own log because of `--wal-dir`.
 fn refuse_etcd(path: &Path) -> Result<(), Error> {
     let member = path.join("member");
     if has_etcd_log(&member.join("wal"))
@@ -298,7 +296,7 @@ fn refuse_etcd(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// The directory's owner, if it has one. Refuses it if this start asked for another token.
+/// Reads the identity file, if any, and verifies an explicitly set token against it.
 fn check(path: &Path, token: Token<'_>) -> Result<Option<Owner>, Error> {
     let Some(owner) = read(path)? else { return Ok(None) };
     if token.is_set && token.value != owner.token {
@@ -312,7 +310,7 @@ fn check(path: &Path, token: Token<'_>) -> Result<Option<Owner>, Error> {
 }
 
 fn read(path: &Path) -> Result<Option<Owner>, Error> {
-    /// All that can be relied on in the file of a newer release.
+    /// The only field guaranteed to exist in a newer release's file.
     #[derive(Deserialize)]
     struct AnyFormat {
         format: u64,
@@ -334,7 +332,7 @@ fn read(path: &Path) -> Result<Option<Owner>, Error> {
     serde_json::from_str(&text).map(Some).map_err(unreadable)
 }
 
-/// Replaces the identity file as a whole: after a crash there is the old one or the new one.
+/// Atomically replaces the identity file.
 fn write(dir: &Path, owner: &Owner) -> io::Result<()> {
     let beside = dir.join(format!("{IDENTITY_FILE}.new"));
     let mut options = OpenOptions::new();
@@ -345,14 +343,14 @@ fn write(dir: &Path, owner: &Owner) -> io::Result<()> {
     file.sync_all()?;
     std::fs::rename(&beside, dir.join(IDENTITY_FILE))?;
     File::open(dir)?.sync_all()?;
-    // The directory itself may be new as well.
+    // The directory itself may be new, so sync its parent too.
     match dir.canonicalize()?.parent() {
         Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
     }
 }
 
-/// The lock is the kernel's, so it ends with the process, however that ends.
+/// Locks the directory with `flock`, which the kernel releases however the process exits.
 fn take(path: &Path) -> Result<Flock<File>, Error> {
     let mut options = OpenOptions::new();
     let file = options

@@ -1,4 +1,5 @@
-//! Durations as Go writes them: `300ms`, `1h30m`, `1.5s`; and days of 24 hours: `2d`.
+//! Go duration syntax (`300ms`, `1h30m`, `1.5s`), extended with 24-hour days (`2d`). Hand-written
+//! so that etcd's flag values parse exactly as with Go's `time.ParseDuration`.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ const UNITS: [(&str, u64); 9] = [
     ("d", 86_400_000_000_000),
 ];
 
-/// `None` for anything invalid, including negative durations.
+/// Parses a duration. Returns `None` if it is invalid or negative.
 pub fn parse(text: &str) -> Option<Duration> {
     let text = text.strip_prefix('+').unwrap_or(text);
     if text == "0" {
@@ -40,7 +41,7 @@ pub fn parse(text: &str) -> Option<Duration> {
     (nanos <= i64::MAX as u64).then(|| Duration::from_nanos(nanos))
 }
 
-/// Go's message for an invalid duration.
+/// Returns Go's error message for an invalid duration.
 pub fn refusal(text: &str) -> String {
     let bare = text.trim_start_matches(['-', '+']);
     let digits = bare.len() - bare.trim_start_matches(|c: char| c.is_ascii_digit()).len();
@@ -51,7 +52,7 @@ pub fn refusal(text: &str) -> String {
     }
 }
 
-/// `number` (digits with at most one point) times `unit`, in nanoseconds, rounded down.
+/// Multiplies the decimal `number` by `unit`, rounding down to whole nanoseconds.
 fn scaled(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
@@ -61,7 +62,7 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
     let mut nanos = whole.checked_mul(unit)?;
     let mut place = unit;
     for digit in fraction.bytes() {
-        // A day has 14 digits of nanoseconds; further digits do not count.
+        // A day has 14 digits of nanoseconds; further digits have no effect.
         nanos = nanos.checked_add(u64::from(digit - b'0') * place / 10)?;
         place /= 10;
     }

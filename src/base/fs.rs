@@ -1,4 +1,4 @@
-//! The file system as the log sees it, and the real one.
+//! The file system abstraction used by the Raft log, and its OS implementation.
 
 pub(crate) mod faulty;
 pub(crate) mod no_sync;
@@ -17,49 +17,48 @@ use nix::{
     fcntl::{FallocateFlags, fallocate},
 };
 
-/// Zeros written at a time where the file system can't allocate.
+/// Chunk size for zero-filling when the file system does not support `fallocate`.
 const ZEROS_BYTES: u64 = 1 << 20;
 
-/// Most bytes of one system call. Linux caches a file in parts as large as the writes that first
-/// filled them, and each small write afterwards has it look through, and count as written, all of
-/// such a part.
+/// Maximum bytes per write system call. Linux sizes page cache folios after the writes that first
+/// fill them, and every later small write then scans the whole folio and accounts it as written.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// The file system as the log sees it. Names become durable with [`Files::sync_dir`] only.
+/// File system operations. Directory entries are durable only after [`FileSystem::sync_dir`].
 pub trait Files: Send + Sync {
-    /// Makes a directory and its parents, durably; does nothing if it is there.
+    /// Durably creates a directory and its parents. No-op if it exists.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Names of the files in a directory, in any order.
+    /// Returns the file names in a directory, in any order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Opens a file that exists.
+    /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Makes an empty file; `AlreadyExists` if the name is taken.
+    /// Creates an empty file. Fails with `AlreadyExists` if the path exists.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Atomic: after a crash the file has the one name or the other.
+    /// Renames a file atomically: after a crash it has exactly one of the two names.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Takes the name away; the file can still be read where it is open.
+    /// Unlinks a file. Open handles can still read it.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// A number that can't be guessed; from the seed in a simulation.
+    /// Returns an unpredictable number, or a seeded one in simulation.
     fn random(&self) -> u64;
 }
 
-/// An open file, read and written by position.
+/// An open file with positional I/O.
 pub trait File: Send + Sync {
     fn size(&self) -> io::Result<u64>;
 
-    /// Makes the file `size` bytes long and reserves the space; new bytes read as zeros.
+    /// Extends the file to `size` bytes and reserves the space. New bytes read as zeros.
     fn allocate(&self, size: u64) -> io::Result<()>;
 
-    /// Cuts the file.
+    /// Truncates the file to `size` bytes.
     fn truncate(&self, size: u64) -> io::Result<()>;
 
     /// Fills the buffer, or fails with `UnexpectedEof`.
@@ -71,7 +70,7 @@ pub trait File: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The files of the operating system.
+/// The operating system's file system.
 pub struct OsFiles;
 
 impl Files for OsFiles {
@@ -91,7 +90,7 @@ impl Files for OsFiles {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
-            // A name that is not UTF-8 is not one of ours.
+            // Log file names are always UTF-8, so skip any others.
             names.extend(entry?.file_name().into_string().ok());
         }
         Ok(names)
@@ -118,7 +117,7 @@ impl Files for OsFiles {
     }
 
     fn random(&self) -> u64 {
-        // The keys of the hasher come from the operating system.
+        // The OS seeds the hasher's keys.
         RandomState::new().build_hasher().finish()
     }
 }

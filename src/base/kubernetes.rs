@@ -1,13 +1,13 @@
-//! Values as people read them: Kubernetes' objects field by field, and never a Secret's data.
+//! Human-readable rendering of values. Decodes Kubernetes objects and always redacts Secret data.
 
 mod protobuf;
 
 use serde_json::Value;
 
-/// Where Kubernetes keeps Secrets.
+/// Key prefix of Kubernetes Secrets.
 const SECRETS: &[u8] = b"/registry/secrets/";
 
-/// All that is shown of a Secret. Its annotations may hold a copy of its data.
+/// The Secret fields that are safe to show. Annotations are excluded: they may copy the data.
 const OF_SECRETS: [&str; 9] = [
     "apiVersion",
     "kind",
@@ -20,14 +20,14 @@ const OF_SECRETS: [&str; 9] = [
     "metadata.labels",
 ];
 
-/// Characters of a value that [`shortened`] leaves.
+/// Maximum number of characters kept by [`truncate`].
 const SHOWN_MAX: usize = 200;
 
-/// Each with its path, as `spec.containers[0].image`, and its value. A value that has no fields is
-/// one without a path.
+/// Pairs of field path, such as `spec.containers[0].image`, and value. An unstructured value is a
+/// single field with an empty path.
 pub type Fields = Vec<(String, String)>;
 
-/// What is stored under a key.
+/// Decodes a stored value into fields.
 pub fn fields(key: &[u8], value: &[u8]) -> Fields {
     let whole = |text: String| vec![(String::new(), text)];
     if value.starts_with(b"k8s:enc:") {
@@ -43,12 +43,12 @@ pub fn fields(key: &[u8], value: &[u8]) -> Fields {
     fields.unwrap_or_else(|| whole(text(value)))
 }
 
-/// The value of one of them.
+/// Returns the value of the field at `path`.
 pub fn field<'a>(fields: &'a Fields, path: &str) -> Option<&'a str> {
     fields.iter().find(|(found, _)| found == path).map(|(_, value)| value.as_str())
 }
 
-/// Lines that begin with `-` for what is gone, and with `+` for what is new.
+/// Returns diff lines: `-` for removed fields and `+` for added ones.
 pub fn difference(before: &Fields, after: &Fields) -> Vec<String> {
     let only = |sign: char, these: &Fields, others: &Fields| {
         let others: std::collections::BTreeSet<_> = others.iter().collect();
@@ -60,7 +60,7 @@ pub fn difference(before: &Fields, after: &Fields) -> Vec<String> {
     lines.into_iter().map(|(_, line)| line).collect()
 }
 
-/// A field as one line.
+/// Formats a field as one line.
 pub fn line((path, value): &(String, String)) -> String {
     match path.as_str() {
         "" => shortened(value),
@@ -68,7 +68,7 @@ pub fn line((path, value): &(String, String)) -> String {
     }
 }
 
-/// A key as one line that does nothing to a terminal.
+/// Formats a key as one line, escaping terminal control characters.
 pub fn key(key: &[u8]) -> String {
     str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), plain)
 }
@@ -125,7 +125,7 @@ fn flatten(path: &str, value: &Value, fields: &mut Fields) {
     }
 }
 
-/// What kubectl leaves out, too.
+/// Returns true for `managedFields`, which kubectl also omits.
 fn is_bookkeeping(path: &str) -> bool {
     path == "metadata.managedFields"
 }

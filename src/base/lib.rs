@@ -1,5 +1,5 @@
-//! What the server and the tools both build on: words, messages, files and connections. Neither
-//! RocksDB nor Raft is known here, so a tool is built without them.
+//! Code shared by the server and the tools: core types, protobuf messages, file formats and
+//! networking. Depends on neither RocksDB nor openraft, so the tools build without them.
 
 pub mod proto;
 pub mod types;

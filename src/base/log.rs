@@ -1,31 +1,31 @@
-//! The Raft log on disk: segments of checksummed records, one writer, one fsync per batch.
+//! The on-disk Raft log: segments of checksummed records, one writer, one fsync per batch.
 //!
-//! **Files.** A log is a directory of segments (`segment.rs`), written one after the other and each
-//! byte once. A segment is a header and a chain of records (`record.rs`): the checksum of a record
-//! continues that of the record before it, and the header, which holds a random salt, starts the
-//! chain. So bytes that an earlier use of the file has left behind never verify. The header also
-//! holds the state at its start, so older segments can be dropped whole, and states where the
-//! segment before it ends, so nothing can be missing there. A segment gets its name after its
-//! header is durable; only then are records written to it.
+//! **Files.** A log is a directory of append-only segments (`segment.rs`). A segment is a header
+//! followed by records (`record.rs`). Each record's checksum is seeded with the previous one, and
+//! the header, which holds a random salt, starts this chain, so stale bytes in a recycled file
+//! never verify. The header also stores the log metadata at the start of the segment, so older
+//! segments can be deleted whole, and the end position of the previous segment, so missing records
+//! are detected. A segment is renamed into place once its header is durable, and only then receives
+//! records.
 //!
-//! **Writing** (`writer.rs`). Everything queued is one write and one fdatasync. Then a mark is
-//! written, without an fsync of its own, that says how far the segment is durable, and only after
-//! that the callbacks run. The mark is the header of the batch to come, written as soon as it is
-//! true. It has a checksum of its own, salted with the segment's salt and its offset, so that it
-//! verifies without the chain.
+//! **Writing** (`writer.rs`). All queued requests share one write and one fdatasync. The writer
+//! then appends a *sync mark* with the durable offset, without another fsync, and only then runs
+//! the callbacks. The mark is in effect the next batch's header, written early. It has its own
+//! checksum, which covers the segment's salt and the mark's offset, so it verifies without the
+//! chain.
 //!
-//! **Reading after a crash** (`recovery.rs`). A break in the chain is a torn tail only in the last
-//! segment and only past every mark; otherwise acknowledged bytes are damaged, and the log does not
-//! open. Because nothing is acknowledged before its mark is written, a bit flipped in any
-//! acknowledged record is noticed, in the newest one too. One case remains: power was lost before
-//! the kernel wrote the newest mark back, *and* the newest batch, which was durable, rotted in that
-//! same moment. Telling this from a torn batch would take a second fsync per batch.
+//! **Recovery** (`recovery.rs`). A break in the chain is a torn tail only if it is in the last
+//! segment and past every sync mark. Otherwise acknowledged data is corrupt and the log does not
+//! open. Nothing is acknowledged before its mark is written, so a bit flip is detected in any
+//! acknowledged record, including the last. One case is undetectable: power fails before the kernel
+//! writes back the last mark, *and* the last durable batch is corrupted at the same time.
+//! Distinguishing that from a torn batch would cost a second fsync per batch.
 //!
-//! Bytes that were read but are not below a mark are written again and synced before they count:
-//! after a failed fsync the page cache shows bytes that the disk does not have.
+//! Recovered bytes that no mark covers are rewritten and synced before use, because after a failed
+//! fsync the page cache can hold data that is not on disk.
 //!
-//! **Memory.** The newest entries stay in memory (`cache.rs`), always including those that are not
-//! durable yet; older ones are found through an index of records (`extents.rs`).
+//! **Memory.** Recent entries are cached (`cache.rs`), always including those that are not yet
+//! durable. Older entries are located through a record index (`extents.rs`).
 
 mod cache;
 mod directory;
@@ -55,10 +55,10 @@ pub use crate::fs::{
 };
 use crate::types::{LogId, Vote};
 
-/// What an entry of the Raft log carries. Numbers are on disk and on the wire.
+/// The type of an entry's payload. The values are part of the disk and wire formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
-    /// Nothing: a new leader's first entry.
+    /// The empty entry that a new leader appends first.
     Blank = 0,
     /// An encoded `orrery.Command`.
     Command = 1,
@@ -66,7 +66,7 @@ pub enum EntryKind {
     Membership = 2,
 }
 
-/// One entry of the Raft log. Clones share the payload.
+/// A Raft log entry. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub id: LogId,
@@ -74,73 +74,73 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
-/// What a log remembers besides its entries.
+/// The log's persistent state, apart from its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub vote: Option<Vote>,
-    /// Committed as far as this member has noted; may be older than the truth.
+    /// The last saved commit position. May lag the actual one.
     pub committed: Option<LogId>,
-    /// Everything up to here has been dropped.
+    /// The last purged entry.
     pub purged: Option<LogId>,
-    /// The newest entry; `purged` when there is none.
+    /// The last entry, or `purged` if the log is empty.
     pub last: Option<LogId>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Options {
     pub dir: PathBuf,
-    /// Raft group that the records belong to; there is one group now, number 0.
+    /// The Raft group of all records. Currently always 0.
     pub group: u32,
     pub segment_bytes: u64,
-    /// Bytes of the newest payloads kept in memory, shared by replication and apply.
+    /// Capacity of the entry cache, which serves both replication and apply.
     pub cache_bytes: usize,
 }
 
-/// Tells how much the log holds, and reads it. It does not keep the log open.
+/// A read-only handle to the log's entries and size. Does not keep the log open.
 #[derive(Clone)]
 pub struct Meter(Arc<Shared>);
 
 impl Meter {
-    /// As [`Log::state`].
+    /// See [`Log::state`].
     pub fn state(&self) -> State {
         self.0.state()
     }
 
-    /// Index up to which entries must go, so that no more than `bytes_max` of records stay; `None`
-    /// when no more are there. Counts what is on disk.
+    /// Returns the index to purge up to so that at most `bytes_max` of records remain on disk, or
+    /// `None` if the log already fits.
     pub fn excess(&self, bytes_max: u64) -> Option<u64> {
         self.0.excess(bytes_max)
     }
 
-    /// Bytes of records on disk.
+    /// Returns the total size of the entry records on disk.
     pub fn bytes(&self) -> u64 {
         self.0.bytes()
     }
 
-    /// The same of those that hold entries after `index`.
+    /// Returns the size of the records that hold entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.0.bytes_after(index)
     }
 
-    /// As [`Log::entries`].
+    /// See [`Log::entries`].
     pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         self.0.entries(range, max_bytes)
     }
 
-    /// Whether the log has this very entry, or has purged up to it, and has all that follows.
+    /// Returns true if the log continues from `id`: it contains or last purged exactly that entry.
     pub fn continues(&self, id: LogId) -> bool {
         let has_it = |found: Vec<Entry>| found.first().is_some_and(|entry| entry.id == id);
         self.0.state().purged == Some(id)
             || self.entries(id.index..id.index + 1, 0).is_ok_and(has_it)
     }
 
-    /// Returns once a write or fsync has failed. Purges, truncations and commit records have no
-    /// callback, so only this reports their failure.
+    /// Waits until a write or fsync fails. Purges, truncations and commit records have no callback,
+    /// so their failures are reported only here.
     pub async fn failed(&self) -> &io::Error {
         self.0.failure.wait().await
     }
 
-    /// Reads every record from its file, and says what is wrong with the first that is damaged.
+    /// Verifies every entry record on disk, and describes the first corrupt one.
     pub fn damage(&self) -> Option<String> {
         let is_damage = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
@@ -149,19 +149,19 @@ impl Meter {
     }
 }
 
-/// Called once the entries of one append are on disk, or once it is clear that they never will be.
+/// Called once an append is durable or has failed.
 pub type Flushed = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Why a log does not open.
+/// An error opening the log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// Acknowledged bytes are not what was written. Nothing has been changed.
-    #[error("log file {} is damaged at offset {offset}: {reason}", file.display())]
+    /// Acknowledged data is corrupt. The files are left unmodified.
+    #[error("log file {} is corrupt at offset {offset}: {reason}", file.display())]
     Corrupt { file: PathBuf, offset: u64, reason: &'static str },
-    /// A newer release has written here.
-    #[error("log file {} has format {found}; this release knows format {known}", file.display())]
+    /// The segment was written by a newer release.
+    #[error("log file {} has format {found}; this release supports format {known}", file.display())]
     Format { file: PathBuf, found: u32, known: u32 },
     #[error("log file {} belongs to Raft group {found}, not {expected}", file.display())]
     Group { file: PathBuf, found: u32, expected: u32 },
@@ -170,19 +170,19 @@ pub enum Error {
     Missing { dir: PathBuf, first: u64, last: u64 },
 }
 
-/// Handle to an open log; clones share it.
+/// A handle to an open log. Cheap to clone.
 ///
-/// Calls return at once: they change what is in memory and queue the writing. Nothing here bounds
-/// the bytes in that queue; admission control, above the log, bounds what may be in flight.
+/// Mutations update memory, queue the write and return immediately. The queue has no bound of its
+/// own; admission control above the log limits the bytes in flight.
 #[derive(Clone)]
 pub struct Log {
     handle: Arc<Handle>,
 }
 
 impl Log {
-    /// Reads the log in `options.dir`, making an empty one if there is none.
+    /// Opens the log in `options.dir`, creating it if needed.
     ///
-    /// The caller makes sure that the log is not open elsewhere, and runs the writer.
+    /// The caller must ensure exclusive access and run the returned [`Writer`].
     pub fn open(files: Arc<dyn Files>, options: Options) -> Result<(Log, Writer), Error> {
         files.create_dir(&options.dir)?;
         let mut folder = Folder::new(files, &options);
@@ -197,7 +197,7 @@ impl Log {
         self.handle.0.state()
     }
 
-    /// Whether the entries from this index on are read without touching the disk.
+    /// Returns true if entries from `index` on can be read without disk I/O.
     pub fn is_in_memory(&self, index: u64) -> bool {
         self.handle.0.is_in_memory(index)
     }
@@ -206,55 +206,55 @@ impl Log {
         Meter(self.handle.0.clone())
     }
 
-    /// Entries are readable at once and durable when `flushed` is called. An append at an index
-    /// that exists replaces it and all that follow.
+    /// Appends entries, replacing any existing entries from the first index on. They are readable
+    /// immediately, and durable when `callback` reports success.
     ///
-    /// `flushed` is called exactly once, in the order of the appends, by the writer. Entries that
-    /// do not continue the log are refused at once (`InvalidInput`) and change nothing, and so is
-    /// everything when the writer is gone.
+    /// The writer calls `callback` exactly once, in append order. The append fails immediately and
+    /// changes nothing if the entries are not contiguous with the log (`InvalidInput`) or the
+    /// writer has stopped.
     pub fn append(&self, entries: Vec<Entry>, flushed: Flushed) {
         self.handle.0.append(entries, flushed);
     }
 
-    /// Drops the entries after `last`; all of them for `None`.
+    /// Removes the entries after `last`, or all entries if `None`.
     pub fn truncate_after(&self, last: Option<LogId>) {
         self.handle.0.truncate_after(last);
     }
 
-    /// Drops the entries up to `upto`, which may lie beyond the newest entry.
+    /// Removes the entries up to and including `upto`, which may be past the last entry.
     pub fn purge(&self, upto: LogId) {
         self.handle.0.purge(upto);
     }
 
-    /// Durable on return.
+    /// Saves the vote and waits until it is durable.
     pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         let flushed = Box::new(move |result| {
-            // Nothing waits any more when the caller has been cancelled; the vote is saved anyway.
+            // The caller may have been cancelled. The vote is saved regardless.
             let _ = sender.send(result);
         });
         self.handle.0.save_vote(vote, flushed);
         receiver.await.unwrap_or_else(|_| Err(state::stopped()))
     }
 
-    /// Returns once everything that was asked for before is durable.
+    /// Waits until all previously queued writes are durable.
     pub async fn flushed(&self) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
-        // The caller may have given up.
+        // The caller may have been cancelled.
         self.append(Vec::new(), Box::new(move |result| drop(sender.send(result))));
         receiver.await.unwrap_or_else(|_| Err(state::stopped()))
     }
 
-    /// Noted in memory, written along with the next batch.
+    /// Updates the commit position in memory. It is persisted with the next batch.
     pub fn save_committed(&self, committed: Option<LogId>) {
         self.handle.0.save_committed(committed);
     }
 
-    /// Entries of the index range, from its start on, cut after `max_bytes` of payload but never
-    /// empty unless the range holds none.
+    /// Returns a prefix of the entries in `range` with at most `max_bytes` of payload, but at least
+    /// one entry if the range has any.
     ///
-    /// Indexes that were purged or do not exist yet are left out. Reads files when the entries are
-    /// no longer in memory, and checks them: a damaged record is `InvalidData`.
+    /// Purged and future indexes are omitted. Uncached entries are read from disk and verified; a
+    /// corrupt record fails with `InvalidData`.
     pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         self.handle.0.entries(range, max_bytes)
     }

@@ -1,5 +1,4 @@
-//! Streams between members: TCP or Unix sockets of this machine, or whatever a simulation puts
-//! there.
+//! The network abstraction for peer connections: TCP, Unix sockets, or a simulated network.
 
 mod listen;
 mod proxy_env;
@@ -27,20 +26,19 @@ pub use proxy_env::{Proxies, Proxy};
 pub use resolve::same_places;
 pub use tunnel::{Proxied, tunnel};
 
-/// Where a member listens for its peers. Equal if the text means the same place: the case of
-/// letters and the spelling of an IP address don't count.
+/// A normalized peer URL. Equality ignores host name case and IP address notation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeerUrl {
-    /// `https` and `unixs`.
+    /// True for `https` and `unixs`.
     pub tls: bool,
     pub address: Address,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
-    /// A name in lower case or an IP address in its usual form, without brackets.
+    /// `host` is a lowercase name or a canonical IP address without brackets.
     Tcp { host: String, port: u16 },
-    /// What follows `unix://`, as a path.
+    /// The path after `unix://`.
     Unix(PathBuf),
 }
 
@@ -56,30 +54,30 @@ impl FromStr for PeerUrl {
 
     fn from_str(url: &str) -> Result<PeerUrl, UrlError> {
         let error = |reason| UrlError { url: url.to_owned(), reason };
-        let (scheme, rest) = url.split_once("://").ok_or(error("it has no scheme"))?;
+        let (scheme, rest) = url.split_once("://").ok_or(error("missing scheme"))?;
         let (tls, unix) = match scheme.to_ascii_lowercase().as_str() {
             "http" => (false, false),
             "https" => (true, false),
             "unix" => (false, true),
             "unixs" => (true, true),
-            _ => return Err(error("its scheme is not http, https, unix or unixs")),
+            _ => return Err(error("scheme is not http, https, unix or unixs")),
         };
         if unix {
             return match rest {
-                "" => Err(error("it names no socket")),
+                "" => Err(error("missing socket path")),
                 path => Ok(PeerUrl { tls, address: Address::Unix(path.into()) }),
             };
         }
         let authority = rest.strip_suffix('/').unwrap_or(rest);
-        let (host, port) = authority.rsplit_once(':').ok_or(error("it has no port"))?;
-        let port = port.parse().map_err(|_| error("its port is not a number up to 65535"))?;
+        let (host, port) = authority.rsplit_once(':').ok_or(error("missing port"))?;
+        let port = port.parse().map_err(|_| error("port is not a number up to 65535"))?;
         let host = match host.strip_prefix('[') {
-            Some(ip) => ip.strip_suffix(']').ok_or(error("a bracket is not closed"))?,
+            Some(ip) => ip.strip_suffix(']').ok_or(error("unclosed bracket"))?,
             None if host.contains(':') => return Err(error("IPv6 addresses need brackets")),
             None => host,
         };
         if host.is_empty() || host.contains(['/', '@', '?', '#']) {
-            return Err(error("it needs a host and a port, and nothing else"));
+            return Err(error("expected only a host and a port"));
         }
         let host = match host.parse::<IpAddr>() {
             Ok(ip) => ip.to_canonical().to_string(),
@@ -111,18 +109,18 @@ impl fmt::Display for Address {
     }
 }
 
-/// Bytes both ways.
+/// A bidirectional byte stream.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 pub type Stream = Box<dyn Connection>;
 
-/// Makes streams. [`Sockets`] is the real one; the simulation has its own.
+/// Dials and binds addresses. Implemented by [`Sockets`] and by the simulation.
 pub trait Network: Send + Sync {
     fn dial<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Stream>>;
 
-    /// The same by the whole URL, whose scheme may decide the route.
+    /// Dials a URL. The scheme may determine the route, such as the proxy to use.
     fn dial_url<'a>(&'a self, url: &'a PeerUrl) -> BoxFuture<'a, io::Result<Stream>> {
         self.dial(&url.address)
     }
@@ -130,33 +128,33 @@ pub trait Network: Send + Sync {
     fn bind<'a>(&'a self, address: &'a Address) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 }
 
-/// Waits for others to dial.
+/// Accepts incoming connections.
 pub trait Listener: Send + Sync {
-    /// The next stream. Dropping the future loses none.
+    /// Accepts the next connection. Cancel-safe.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Stream>>;
 
-    /// The same, with the address that it comes from, if any.
+    /// Accepts the next connection and returns its remote address, if any.
     fn accept_from(&mut self) -> BoxFuture<'_, io::Result<(Stream, Option<SocketAddr>)>> {
         Box::pin(async { Ok((self.accept().await?, None)) })
     }
 
-    /// Where it listens, with the port that the system chose for port 0.
+    /// Returns the bound address, with the port that the OS chose for port 0.
     fn local(&self) -> io::Result<Address>;
 }
 
-/// TLS for connections to and from members. Each connection asks for its configuration anew, so
-/// certificates can change while the member runs.
+/// TLS settings for peer connections. The configuration is fetched per connection, so certificates
+/// can be rotated at runtime.
 #[derive(Clone)]
 pub struct Tls {
     pub client: Provider<ClientConfig>,
     pub server: Provider<ServerConfig>,
-    /// Hold a member that connects to the addresses and names in its certificate.
+    /// Verifies a connecting peer's address against the SANs in its certificate.
     pub check_address: bool,
 }
 
 pub type Provider<T> = Arc<dyn Fn() -> Arc<T> + Send + Sync>;
 
-/// The sockets of this machine.
+/// The operating system's sockets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sockets;
 
@@ -177,7 +175,7 @@ impl Network for Sockets {
     }
 }
 
-/// A port may be `shared` with other listeners.
+/// Binds `address`, with `SO_REUSEPORT` if `reuse_port` is set.
 async fn bind(address: &Address, shared: bool) -> io::Result<Box<dyn Listener>> {
     let (host, port) = match address {
         Address::Tcp { host, port } => (host.as_str(), *port),
@@ -201,12 +199,12 @@ async fn bind(address: &Address, shared: bool) -> io::Result<Box<dyn Listener>> 
     Err(last)
 }
 
-/// The same, set up as flags may ask for it.
+/// Like [`Sockets`], with configurable socket options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TunedSockets {
-    /// Other processes may listen on the same port.
+    /// Sets `SO_REUSEPORT`, so that other processes can listen on the same port.
     pub shared_ports: bool,
-    /// Source address of connections, if they go to an address of the same kind.
+    /// Source address for outgoing connections of the same address family.
     pub from: Option<IpAddr>,
 }
 
@@ -247,7 +245,7 @@ fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
     }
 }
 
-/// Votes and heartbeats must not wait for an acknowledgement of the bytes before them.
+/// Disables Nagle's algorithm, so that votes and heartbeats do not wait for earlier ACKs.
 fn prompt(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -255,7 +253,7 @@ fn prompt(stream: TcpStream) -> io::Result<TcpStream> {
 
 struct TcpPort {
     listener: TcpListener,
-    /// As it was asked for: a listener for all addresses has another one.
+    /// The requested address. A wildcard listener may be bound to `[::]` instead.
     ip: IpAddr,
 }
 
@@ -277,7 +275,7 @@ impl Listener for TcpPort {
     }
 }
 
-/// Removes its file when it is done.
+/// A Unix listener that removes its socket file on drop.
 struct UnixSocket {
     listener: UnixListener,
     path: PathBuf,
@@ -295,11 +293,11 @@ impl Listener for UnixSocket {
 
 impl Drop for UnixSocket {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.path); // gone already, or left for the next start
+        let _ = std::fs::remove_file(&self.path); // best effort; the next start cleans up
     }
 }
 
-/// A process that was killed leaves its socket's file, and nothing answers there.
+/// Removes a socket file that has no listener, as left behind by a killed process.
 pub async fn remove_left_over(path: &Path) -> io::Result<()> {
     let is_socket = tokio::fs::symlink_metadata(path).await.map(|it| it.file_type().is_socket());
     let unanswered = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
@@ -341,15 +339,15 @@ mod tests {
             let error = url.parse::<PeerUrl>().unwrap_err().to_string();
             assert!(error.contains(url) && error.contains(reason), "{error}");
         }
-        check("10.0.0.1:2380", "no scheme");
+        check("10.0.0.1:2380", "missing scheme");
         check("ftp://10.0.0.1:2380", "scheme is not");
-        check("http://10.0.0.1", "no port");
+        check("http://10.0.0.1", "missing port");
         check("http://10.0.0.1:99999", "port is not");
         check("http://::1:2380", "brackets");
-        check("http://[::1:2380", "not closed");
-        check("http://:2380", "needs a host");
-        check("http://a/b:2380", "needs a host");
-        check("unix://", "no socket");
+        check("http://[::1:2380", "unclosed bracket");
+        check("http://:2380", "only a host");
+        check("http://a/b:2380", "only a host");
+        check("unix://", "missing socket path");
     }
 
     #[tokio::test]
@@ -368,9 +366,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let address = Address::Unix(folder.path().join("peer.sock"));
         drop(std::os::unix::net::UnixListener::bind(folder.path().join("peer.sock")).unwrap());
-        let mut listener = Sockets.bind(&address).await.expect("a left-over file is no obstacle");
-        assert!(Sockets.bind(&address).await.is_err(), "one that is answered is");
-        let _ = listener.accept().await; // the look whether somebody answers
+        let mut listener = Sockets.bind(&address).await.expect("stale socket file is replaced");
+        assert!(Sockets.bind(&address).await.is_err(), "live socket must not be replaced");
+        let _ = listener.accept().await; // drain the liveness probe
 
         let (dialled, accepted) = tokio::join!(Sockets.dial(&address), listener.accept());
         dialled.unwrap().write_all(b"hello").await.unwrap();

@@ -1,8 +1,8 @@
-//! Containing the panics of background jobs.
+//! Panic containment for background jobs.
 //!
-//! A panic aborts the process (`telemetry.rs`), unless its thread is running contained work. Such
-//! work must change replicated state only by proposing commands. If it panics while it holds a
-//! lock of the core, that lock is poisoned, and its next user aborts the process.
+//! A panic aborts the process (`telemetry.rs`) unless it occurs in contained work. Contained work
+//! must change replicated state only by proposing commands. If it panics while holding a core lock,
+//! the lock is poisoned and its next user aborts the process.
 
 use std::{
     cell::Cell,
@@ -15,18 +15,18 @@ thread_local! {
     static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The message of a panic that was contained.
+/// A contained panic, with its message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("internal error (panic): {0}")]
 pub struct Panicked(String);
 
-/// Whether a panic on this thread would be caught now.
+/// Returns true if a panic on this thread would currently be caught.
 pub fn is_contained() -> bool {
     IS_CONTAINED.get()
 }
 
-/// Runs work for a caller on another thread, to which its panic is passed on. `is_contained` is
-/// the caller's [`is_contained`].
+/// Runs `work` for a caller on another thread, to which any panic is propagated. Pass the caller's
+/// [`is_contained`] value.
 pub fn inherit<T>(is_contained: bool, work: impl FnOnce() -> T) -> T {
     struct Reset(bool);
     impl Drop for Reset {
@@ -38,7 +38,7 @@ pub fn inherit<T>(is_contained: bool, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Runs a future, and turns its panic into an error. Tasks that it spawns are not covered.
+/// Runs a future, converting a panic into an error. Spawned tasks are not covered.
 pub fn contain<F: Future>(work: F) -> impl Future<Output = Result<F::Output, Panicked>> {
     let mut work = Box::pin(work);
     poll_fn(move |context| {

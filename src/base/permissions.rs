@@ -1,8 +1,8 @@
-//! File modes: whatever holds keys or values is for the owner alone, 0600 or 0700.
+//! File permissions. Everything that holds keys or values is owner-only: 0600 or 0700.
 //!
-//! RocksDB creates its files with mode 0644 and its C interface has no setting for that, so the
-//! process restricts its umask. Log files and Unix sockets hold no values and are there for other
-//! programs; they get the mode that the original umask gives.
+//! RocksDB creates files with mode 0644 and its C API cannot change that, so the process restricts
+//! its umask. Log output files and Unix sockets hold no values and are used by other processes, so
+//! they follow the original umask.
 
 use std::{
     fs::{self, File, Permissions},
@@ -14,13 +14,13 @@ use std::{
 
 use nix::sys::stat::{Mode, umask};
 
-/// The permissions of the group and of all others.
+/// The group and other permission bits.
 const NOT_OWNER: u32 = 0o077;
 
-/// The umask that the process was started with, once it has been restricted.
+/// The umask before [`restrict_umask`] changed it.
 static ORIGINAL_UMASK: OnceLock<u32> = OnceLock::new();
 
-/// Makes all files and directories that this process creates from now on private.
+/// Makes all files and directories subsequently created by this process owner-only.
 pub fn restrict_umask() {
     ORIGINAL_UMASK.get_or_init(|| {
         let restricted = Mode::S_IRWXG | Mode::S_IRWXO;
@@ -30,10 +30,10 @@ pub fn restrict_umask() {
     });
 }
 
-/// Gives a socket or directory that this process has just created the mode of the original umask.
+/// Sets the mode of a newly created socket or directory according to the original umask.
 ///
 /// # Errors
-/// The mode can't be changed.
+/// Fails if the mode cannot be changed.
 pub fn unrestrict(path: &Path) -> io::Result<()> {
     unrestrict_to(path, 0o777)
 }
@@ -43,41 +43,41 @@ fn unrestrict_to(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode & !original))
 }
 
-/// Opens a log file for appending. A new one gets the mode of the original umask.
+/// Opens a log output file for appending. A new file follows the original umask.
 ///
 /// # Errors
-/// The file can't be opened or created.
+/// Fails if the file cannot be opened or created.
 pub fn open_log(path: &Path) -> io::Result<File> {
     let is_new = !path.exists();
     let file = File::options().append(true).create(true).open(path)?;
     if is_new {
-        // Some file systems have no modes; the log is wanted all the same.
+        // Best effort: some file systems do not support modes.
         let _ = unrestrict_to(path, 0o666);
     }
     Ok(file)
 }
 
-/// Creates a directory for log files, and its missing parents, with the mode of the original umask.
+/// Creates a directory for log output, and any missing parents, following the original umask.
 ///
 /// # Errors
-/// A directory can't be created.
+/// Fails if a directory cannot be created.
 pub fn create_log_dir(dir: &Path) -> io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(dir)?;
     for dir in missing {
-        // As in `open_log`.
+        // Best effort, as in `open_log`.
         let _ = unrestrict(dir);
     }
     Ok(())
 }
 
-/// Removes all access of the group and of others from `path` and all that it contains. `path` may
-/// be a symbolic link or missing; links inside it are not followed.
+/// Recursively removes group and other permissions from `path`, which may be a symlink or missing.
+/// Symlinks below it are not followed.
 ///
 /// # Errors
-/// The first path whose mode can't be changed, such as a file of another user. All others have been
-/// changed.
+/// Returns the first path whose mode cannot be changed, such as another user's file, after
+/// processing all others.
 pub fn make_private(path: &Path) -> Result<(), (PathBuf, io::Error)> {
     let mut failure = None;
     let mut pending = vec![(path.to_owned(), fs::metadata(path))];

@@ -1,4 +1,4 @@
-//! The protocol's messages, generated from `proto/`, and the one of them that is written by hand.
+//! Protobuf messages and services generated from `proto/`, plus the hand-written [`SharedEvent`].
 
 mod backup;
 mod codec;
@@ -39,13 +39,13 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// What etcd keeps in its data directory.
+/// etcd's on-disk messages.
 #[expect(missing_docs, reason = "generated")]
 pub mod etcddisk {
     tonic::include_proto!("etcddisk");
 }
 
-/// The entries of the Raft log.
+/// Raft log entries, and the rest of the `orrery` protobuf package.
 #[expect(missing_docs, clippy::all, reason = "generated")]
 pub mod command {
     tonic::include_proto!("orrery");
@@ -53,18 +53,18 @@ pub mod command {
 
 include!(concat!(env!("OUT_DIR"), "/each_command.rs"));
 
-/// By this path the messages of members refer to them.
+/// The generated peer messages refer to these types through `super`.
 use command::{
     CareAnswer, CareAsked, ClustersAnswer, ClustersAsked, MemberLog, UsageAsked, UsageReply,
 };
 
-/// What members ask of each other above Raft.
+/// Peer RPCs above the Raft layer.
 #[expect(missing_docs, reason = "generated")]
 pub mod peer {
     tonic::include_proto!("orrery.peer");
 }
 
-/// The service of regions, which is in the same package as the log's entries.
+/// The region service and its messages, re-exported from the `orrery` package.
 pub mod region {
     pub use super::command::{
         Account, Failback, Force, Location, MemberLeft, MemberLog, Recovery, RegionMember,
@@ -75,7 +75,7 @@ pub mod region {
     };
 }
 
-/// Connected clusters: their service and their commands, which are in the same package, too.
+/// The migration service and its commands, re-exported from the `orrery` package.
 pub mod connect {
     pub use super::command::{
         CertificateEnd, ClusterReport, ClustersAnswer, ClustersAsked, ClustersConnectRequest,
@@ -87,7 +87,7 @@ pub mod connect {
     };
 }
 
-/// Budgets of request units: their service and their command, which are in the same package, too.
+/// The rate limit service and its command, re-exported from the `orrery` package.
 pub mod throughput {
     pub use super::command::{
         Budgets, BudgetsSet, Container, Database, Limit, LimitUsage, MinuteOfUsage, PrefixUsage,
@@ -96,7 +96,7 @@ pub mod throughput {
     };
 }
 
-/// Backups and healing: their service and their messages, which are in the same package, too.
+/// The admin service and the backup and rejoin messages, re-exported from the `orrery` package.
 pub mod care {
     pub use super::command::{
         BackupCheckpoint, BackupEntry, BackupOwner, BackupPart, BackupPiece, BackupStatus,

@@ -1,5 +1,4 @@
-//! Budgets of request units: what they mean, and which make sense. The server and the tools judge
-//! them alike.
+//! Rate limit configuration: defaults and validation, shared by the server and the tools.
 
 pub mod cost;
 
@@ -7,45 +6,45 @@ use std::collections::BTreeSet;
 
 use crate::proto::throughput::{Budgets, BudgetsSet, Container, Limit};
 
-/// The database and the container of all requests that no other has.
+/// The database and container of the default tenant, which gets all unmatched requests.
 pub const DEFAULT_DATABASE: &str = "EtcdDB";
 pub const DEFAULT_CONTAINER: &str = "EtcdData";
 
-/// The database under which admins and heartbeats are counted.
+/// The database to which admin and heartbeat requests are attributed.
 pub const SYSTEM_DATABASE: &str = "system";
 
-/// Request units a second: the 13,000 renewals of the largest known cluster, and half as many
-/// again.
+/// Default RU/s reserved for heartbeats: 1.5 times the 13,000 renewals per second of the largest
+/// known cluster.
 pub const HEARTBEATS: u32 = 200_000;
 
-/// Who is an admin unless others are named.
+/// The admins if none are configured.
 const ADMINS: [&str; 2] = ["root", "kube-etcd-healthcheck-client"];
 
-/// Entries of each list; a request is compared with all prefixes.
+/// Maximum length of each list. Bounded because every request is matched against all prefixes.
 const ENTRIES_MAX: usize = 1000;
 
 const NAME_BYTES_MAX: usize = 63;
 
-/// Why budgets make no sense.
+/// An invalid rate limit configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    #[error("{0:?} is no name: use up to 63 letters, digits, dots, hyphens and underscores")]
+    #[error("invalid name {0:?}: use up to 63 letters, digits, dots, hyphens and underscores")]
     Name(String),
-    #[error("the database {SYSTEM_DATABASE} is that of admins and heartbeats")]
+    #[error("the database {SYSTEM_DATABASE} is reserved for admins and heartbeats")]
     Reserved,
-    #[error("the {0} {1:?} is named twice")]
+    #[error("duplicate {0} {1:?}")]
     Twice(&'static str, String),
     #[error("a {0} must not be empty")]
     Empty(&'static str),
-    #[error("more than {ENTRIES_MAX} of {0}")]
+    #[error("more than {ENTRIES_MAX} {0} entries")]
     TooMany(&'static str),
-    #[error("{what} of {of} is {rate}; it must be {least} at least, in steps of {step}")]
+    #[error("{what} of {of} is {rate}; it must be at least {least}, in steps of {step}")]
     Rate { what: &'static str, of: String, rate: u32, least: u32, step: u32 },
-    #[error("{0} has a throughput and a maximum for autoscale; it can have one")]
+    #[error("{0} cannot have both a throughput and an autoscale maximum")]
     TwoModes(String),
-    #[error("{0} has a share, and its database has no pool")]
+    #[error("{0} has a share, but its database has no pool")]
     NoPool(String),
-    #[error("{0} has no user, certificate or prefix, and so no request")]
+    #[error("{0} has no user, certificate or prefix, so it matches no request")]
     Nobody(String),
 }
 
@@ -54,7 +53,7 @@ impl Container {
         if self.database.is_empty() { DEFAULT_DATABASE } else { &self.database }
     }
 
-    /// `database/container`.
+    /// Returns `database/container`.
     pub fn full_name(&self) -> String {
         format!("{}/{}", self.database(), self.name)
     }
@@ -63,12 +62,12 @@ impl Container {
         (self.database(), self.name.as_str()) == (DEFAULT_DATABASE, DEFAULT_CONTAINER)
     }
 
-    /// Request units a second that it has whatever others do.
+    /// Returns the RU/s guaranteed to the tenant, excluding its share of the pool.
     pub fn own(&self) -> u32 {
         self.throughput.max(self.max_throughput)
     }
 
-    /// Whether its requests may have to wait.
+    /// Returns true if the tenant's requests can be throttled.
     pub fn has_budget(&self) -> bool {
         self.own() > 0 || self.share > 0
     }
@@ -77,7 +76,7 @@ impl Container {
         let name = self.full_name();
         check_name(self.database())?;
         check_name(&self.name)?;
-        // Cosmos DB's bounds.
+        // The minimums and steps match Cosmos DB.
         check_rate("the throughput", &name, self.throughput, (400, 100))?;
         check_rate("the maximum throughput", &name, self.max_throughput, (1000, 1000))?;
         let lists = [&self.users, &self.certificates, &self.prefixes];
@@ -94,29 +93,29 @@ impl Container {
 }
 
 impl BudgetsSet {
-    /// The storage limits.
+    /// Returns the prefix quotas.
     pub fn limits(&self) -> &[Limit] {
         self.budgets.as_ref().map_or(&[], |it| &it.limits)
     }
 }
 
 impl Budgets {
-    /// Whether requests are priced at all.
+    /// Returns true if request costs need to be computed.
     pub fn is_on(&self) -> bool {
         self.observe || !self.containers.is_empty() || !self.limits.is_empty()
     }
 
-    /// Request units a second; 0 for a database without one.
+    /// Returns a database's pool in RU/s, or 0 if it has none.
     pub fn pool(&self, database: &str) -> u32 {
         self.databases.iter().find(|it| it.name == database).map_or(0, |it| it.pool)
     }
 
-    /// Request units a second, with the default filled in.
+    /// Returns the RU/s reserved for heartbeats, or the default.
     pub fn heartbeats(&self) -> u32 {
         if self.heartbeats == 0 { HEARTBEATS } else { self.heartbeats }
     }
 
-    /// With the default filled in.
+    /// Returns the configured admins, or the defaults.
     pub fn admins(&self) -> Vec<&str> {
         match self.admins.is_empty() {
             true => ADMINS.to_vec(),
@@ -125,13 +124,13 @@ impl Budgets {
     }
 
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first validation error.
     pub fn check(&self) -> Result<(), Invalid> {
         for database in &self.databases {
             check_name(&database.name)?;
             check_rate("the pool", &database.name, database.pool, (400, 100))?;
         }
-        check_rate("the bound", "heartbeats", self.heartbeats, (400, 100))?;
+        check_rate("the reserved rate", "heartbeats", self.heartbeats, (400, 100))?;
         self.containers.iter().try_for_each(|container| container.check(self))?;
         let all = |of: fn(&Container) -> &Vec<String>| self.containers.iter().flat_map(of).cloned();
         check_distinct("database", self.databases.iter().map(|it| it.name.clone()))?;
@@ -146,7 +145,7 @@ impl Budgets {
     }
 }
 
-/// Whether a database, a container or a connected cluster may have this name.
+/// Returns true if `name` is valid for a database, container or source cluster.
 pub fn is_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
@@ -160,7 +159,7 @@ fn check_name(name: &str) -> Result<(), Invalid> {
     }
 }
 
-/// As much of a name as an error repeats.
+/// Shortens a name for use in an error message.
 fn quoted(name: &str) -> String {
     match name.char_indices().nth(2 * NAME_BYTES_MAX) {
         Some((end, _)) => format!("{}…", &name[..end]),
@@ -168,7 +167,7 @@ fn quoted(name: &str) -> String {
     }
 }
 
-/// 0 stands for none.
+/// Validates a rate against its minimum and step. 0 means unset and is always valid.
 fn check_rate(
     what: &'static str,
     of: &str,
@@ -212,19 +211,19 @@ mod tests {
         check(&of_user(r#""maxThroughput": 4000"#), "");
         check(
             &one(r#""throughput": 400"#),
-            "EtcdDB/a has no user, certificate or prefix, and so no request",
+            "EtcdDB/a has no user, certificate or prefix, so it matches no request",
         );
         check(
             &of_user(r#""throughput": 450"#),
-            "the throughput of EtcdDB/a is 450; it must be 400 at least, in steps of 100",
+            "the throughput of EtcdDB/a is 450; it must be at least 400, in steps of 100",
         );
         check(
             &of_user(r#""throughput": 400, "maxThroughput": 1000"#),
-            "EtcdDB/a has a throughput and a maximum for autoscale; it can have one",
+            "EtcdDB/a cannot have both a throughput and an autoscale maximum",
         );
-        check(&of_user(r#""share": 1"#), "EtcdDB/a has a share, and its database has no pool");
+        check(&of_user(r#""share": 1"#), "EtcdDB/a has a share, but its database has no pool");
         check(&of_user(r#""database": "system""#), &Invalid::Reserved.to_string());
-        check(&one(r#""prefixes": ["/a", "/a"]"#), r#"the prefix "/a" is named twice"#);
+        check(&one(r#""prefixes": ["/a", "/a"]"#), r#"duplicate prefix "/a""#);
         check(r#"{"limits": [{"keys": 1}]}"#, "a limited prefix must not be empty");
     }
 }

@@ -1,9 +1,9 @@
-//! Removes secrets from texts that are shown or logged.
+//! Redaction of secrets in displayed or logged strings.
 
-/// What Go's `URL.Redacted` shows in place of a password.
+/// The placeholder that Go's `URL.Redacted` uses.
 const REDACTED: &str = "xxxxx";
 
-/// A URL without its user, password and query, which may be a signed token.
+/// Redacts a URL's user, password and query. The query may be a signed token.
 pub fn redact_url(url: &str) -> String {
     let (scheme, rest) = url.split_at(url.find("://").map_or(0, |at| at + 3));
     if rest.starts_with('/') {
@@ -21,7 +21,7 @@ pub fn redact_url(url: &str) -> String {
     }
 }
 
-/// A command line without the values of password flags, and without the secrets in URLs.
+/// Redacts password flag values and URL secrets in a command line.
 pub fn redact_arguments<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let is_secret = |flag: &str| flag.starts_with('-') && flag.ends_with("password");
     let mut follows_flag = false;

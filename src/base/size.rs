@@ -1,13 +1,13 @@
-//! Sizes in bytes as people write them: `1000`, `500MB`, `1.5GiB`, and Kubernetes' `2Gi`.
+//! Parsing of human-readable byte sizes: `1000`, `500MB`, `1.5GiB` and Kubernetes' `2Gi`.
 
 use serde::{Deserialize, Deserializer, de::Error};
 use serde_json::Value;
 
-/// Reads a size. `kB`, `MB`, `GB` and `TB` are powers of 1000, those with an `i` powers of 1024.
-/// Case does not matter, and the `B` may be left out. Parts of a byte are dropped.
+/// Parses a size. `kB`, `MB`, `GB` and `TB` are powers of 1000; units with an `i` are powers
+/// of 1024. Units are case-insensitive and the `B` is optional. Fractional bytes are rounded down.
 ///
 /// # Errors
-/// Says what is expected.
+/// Fails if `text` is not a valid size.
 pub fn parse(text: &str) -> Result<u64, String> {
     bytes(&text.trim().to_lowercase())
         .ok_or_else(|| "expected a size such as 1000, 500MB or 2GiB".to_owned())
@@ -26,10 +26,10 @@ fn bytes(text: &str) -> Option<u64> {
     (digits.checked_mul(factor)? / divisor).try_into().ok()
 }
 
-/// Reads a size from JSON, as a number or a text.
+/// Deserializes a size from a JSON number or string.
 ///
 /// # Errors
-/// It is neither.
+/// Fails if the value is not a valid size.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     match Value::deserialize(deserializer)? {
         Value::String(text) => parse(&text),

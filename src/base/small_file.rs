@@ -1,5 +1,5 @@
-//! Reads files of settings and credentials, which are small. A wrong path may lead to a database or
-//! to a device without an end, so the size is bounded.
+//! Size-limited reads of configuration and credential files. The limit guards against a mistaken
+//! path that points to a database or an endless device.
 
 use std::{
     fs::File,
@@ -12,37 +12,37 @@ use crate::text_encoding;
 const MEBIBYTES_MAX: u64 = 16;
 
 /// # Errors
-/// The file can't be read, or is too large.
+/// Fails if the file is unreadable or too large.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     read_from(File::open(path)?)
 }
 
-/// The same for any source.
+/// Like [`read`], for any reader.
 ///
 /// # Errors
-/// As [`read`].
+/// See [`read`].
 pub fn read_from(source: impl Read) -> io::Result<Vec<u8>> {
     let (mut bytes, limit) = (Vec::new(), MEBIBYTES_MAX << 20);
     if source.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
-        let why = format!("the file is too large: more than {MEBIBYTES_MAX} mebibytes");
+        let why = format!("the file is too large: more than {MEBIBYTES_MAX} MiB");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
     Ok(bytes)
 }
 
-/// A text in UTF-8 or UTF-16.
+/// Reads a UTF-8 or UTF-16 text file.
 ///
 /// # Errors
-/// As [`read`], or it is no text.
+/// Fails like [`read`], or if the encoding is invalid.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     text_encoding::decode(&read(path)?)
         .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
-/// A PEM file as UTF-8 without a byte order mark. Anything else is left for its parser to refuse.
+/// Reads a PEM file as UTF-8 without a BOM. Other data is returned as is, for the parser to reject.
 ///
 /// # Errors
-/// As [`read`].
+/// See [`read`].
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let bytes = read(path)?;
     Ok(text_encoding::decode(&bytes).map_or(bytes, String::into_bytes))

@@ -1,3 +1,3 @@
-//! Synchronisation between tasks.
+//! Task synchronisation primitives.
 
 pub mod watch;

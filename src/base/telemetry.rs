@@ -1,5 +1,4 @@
-//! Log lines in the shape of etcd's: one JSON object a line, or one line of a console; traces; and
-//! what the process counts, under the names of etcd's metrics.
+//! Logging in etcd's JSON and console formats, distributed tracing, and etcd-compatible metrics.
 
 mod export;
 mod histogram;
@@ -32,12 +31,12 @@ pub use metrics::{METERS, Meters, Peer as PeerMeter, TenantMeters, Watched};
 pub use sinks::OpenError;
 use sinks::{Shared, Sinks};
 
-/// What is logged, how and where to.
+/// Logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub level: Level,
     pub format: Format,
-    /// Each once; none for silence.
+    /// Distinct outputs. Empty disables logging.
     pub outputs: Vec<Output>,
 }
 
@@ -53,32 +52,32 @@ pub enum Output {
     Stdout,
     /// systemd's journal.
     Journal,
-    /// Appended to.
+    /// A file opened for appending.
     File(PathBuf),
     Rotated(PathBuf, Rotation),
 }
 
-/// When a log file is replaced, and what becomes of the replaced ones.
+/// Log rotation and retention settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rotation {
     pub max_bytes: u64,
-    /// `None` keeps them for ever.
+    /// Maximum age of rotated files; `None` for no limit.
     pub max_days: Option<u64>,
-    /// `None` keeps all of them.
+    /// Maximum number of rotated files; `None` for no limit.
     pub max_backups: Option<usize>,
-    /// Name them by the local time, not by UTC.
+    /// Uses local time instead of UTC in rotated file names.
     pub local_time: bool,
     pub compress: bool,
 }
 
-/// What is logged at all; each level includes those after it.
+/// The minimum severity to log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Debug,
     Info,
     Warn,
     Error,
-    /// Only what ends the process.
+    /// Only errors that terminate the process.
     Fatal,
 }
 
@@ -106,16 +105,16 @@ impl Level {
     }
 }
 
-/// The process's own, for lines that no subscriber writes.
+/// The process-wide outputs, for lines that bypass the subscriber.
 static LINES: OnceLock<(Arc<Sinks>, Format)> = OnceLock::new();
 
-/// Starts logging, and recording traces if there is a collector to send them to; makes a panic
-/// anywhere end the process. Once per process.
+/// Initializes logging, trace export if configured, and a panic hook that aborts the process. Call
+/// once per process.
 ///
-/// Reads no environment variables. What libraries log below `warn` is left out.
+/// Reads no environment variables. Library logs below `warn` are dropped.
 ///
 /// # Errors
-/// Names the output that cannot be opened.
+/// Fails if an output cannot be opened.
 pub fn start(options: &Options, traces: Option<&Exporter>) -> Result<(), OpenError> {
     let sinks = Arc::new(Sinks::open(options)?);
     let _ = LINES.set((sinks.clone(), options.format));
@@ -132,25 +131,25 @@ pub fn start(options: &Options, traces: Option<&Exporter>) -> Result<(), OpenErr
             return write("error", &caller, &message, &Map::new());
         }
         last_line(&caller, &format!("panic: {}", text(info.payload())), Map::new());
-        // Tasks and threads that wait for the one that is gone would wait for ever, and what it was
-        // doing is half done. The log is made for sudden ends.
+        // Abort: the panicked task's work is half done, and its waiters would hang forever. The
+        // Raft log is crash-safe.
         std::process::abort();
     }));
     Ok(())
 }
 
-/// The time this long ago, as log lines write it.
+/// Formats the time `ago` before now as a log timestamp.
 pub fn time_before(ago: std::time::Duration) -> String {
     line::written(std::time::SystemTime::now().checked_sub(ago))
 }
 
-/// Writes a line of level `fatal`; the caller ends the process.
+/// Logs at level `fatal`. The caller must exit the process.
 #[track_caller]
 pub fn fatal(message: &str, fields: Map<String, Value>) {
     last_line(&here(), message, fields);
 }
 
-/// Writes a line past all filters: to the outputs, or to standard error before they are known.
+/// Logs a line regardless of the configured level. Uses stderr before [`start`] is called.
 #[track_caller]
 pub fn say(level: &str, message: &str, fields: &Map<String, Value>) {
     write(level, &here(), message, fields);
@@ -200,13 +199,12 @@ where
     W: for<'a> tracing_subscriber::fmt::MakeWriter<'a> + Send + Sync + 'static,
 {
     let own = level.filter();
-    // openraft warns at every attempt to reach a member that is down; the connections themselves
-    // log it once.
+    // openraft warns on every attempt to reach an unreachable member; the transport logs it once.
     let targets = Targets::new()
         .with_target("orrery", own)
         .with_target("openraft", own.min(LevelFilter::ERROR))
-        // Its API logs an error for each call that meets a stopped Raft, even after a clean stop.
-        // Callers get that error, and the member logs the cause of an unexpected stop.
+        // openraft's API logs an error for every call after shutdown, even a clean one. Callers
+        // receive that error, and the member logs the cause of an unexpected shutdown.
         .with_target("openraft::raft", LevelFilter::OFF)
         .with_default(own.min(LevelFilter::WARN));
     let lines = tracing_subscriber::fmt::layer()

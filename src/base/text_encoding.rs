@@ -1,9 +1,10 @@
-//! From bytes to text, for files that people write: some of their editors and shells save UTF-16.
+//! Text decoding for user-written files, which some editors and shells save as UTF-16. Error
+//! messages match Go's YAML parser exactly.
 
-/// Decodes by the byte order mark, if there is one; else as UTF-8.
+/// Decodes `bytes` according to the byte order mark, or as UTF-8 if there is none.
 ///
 /// # Errors
-/// What is wrong with it, in the words of Go's reader of YAML.
+/// Fails with the message of Go's YAML parser if the encoding is invalid.
 pub fn decode(bytes: &[u8]) -> Result<String, &'static str> {
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes),
@@ -13,7 +14,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, &'static str> {
     }
 }
 
-/// A key or a token in a file, without what an editor adds around it. It need not be text.
+/// Strips the BOM and surrounding whitespace from a key or token file. Binary data is unchanged.
 pub fn secret(file: &[u8]) -> Vec<u8> {
     decode(file).as_ref().map_or(file, |text| text.as_bytes().trim_ascii()).to_vec()
 }

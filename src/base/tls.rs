@@ -1,5 +1,5 @@
-//! TLS for clients and peers: certificates from files, read again when the files change, or made on
-//! the spot.
+//! TLS for client and peer connections. Certificates are self-signed, or loaded from files and
+//! reloaded when those change.
 
 pub mod address;
 mod allowed_names;
@@ -39,16 +39,16 @@ use reload::Reloading;
 pub use suites::Suites;
 pub use x509::{KeyKind, PublicKey, common_name, public_key};
 
-/// Application protocols that the clients' listener offers: gRPC first, then plain HTTP.
+/// ALPN protocols of the client listener, in order of preference.
 pub const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
-/// Where the certificates for one kind of connections come from.
+/// The source of the certificates for client or peer connections.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Source {
     /// No TLS.
     None,
     Files(Box<Files>),
-    /// Made by ourselves, under the data directory.
+    /// Self-signed, and stored in the data directory.
     Automatic {
         years: u32,
         protocol: Protocol,
@@ -64,35 +64,35 @@ pub struct Pair {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Files {
-    /// What is shown to clients and peers that connect.
+    /// The certificate presented on incoming connections.
     pub shown: Pair,
-    /// What is shown when connecting to others, if not the same.
+    /// The certificate presented on outgoing connections, if different.
     pub dialling: Option<Pair>,
     pub trust: Trust,
-    /// Refuse connections without a certificate, even if no authority was named.
+    /// Requires client certificates even if no CA file is configured.
     pub client_cert_auth: bool,
-    /// List of revoked certificates, DER or PEM.
+    /// Certificate revocation list, in DER or PEM.
     pub revoked: Option<PathBuf>,
     pub allowed: Allowed,
-    /// Hold connecting peers to the addresses and names in the certificate: [`address::check`].
+    /// Verifies a connecting peer's address against its certificate. See [`address::check`].
     pub check_address: bool,
     pub protocol: Protocol,
-    /// For messages.
+    /// Used in error messages.
     pub flags: FlagNames,
 }
 
-/// Whose certificates count.
+/// The trust anchors for certificate verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// Those signed by an authority in this file.
+    /// The CAs in this file.
     File(PathBuf),
-    /// Those signed by an authority that the operating system knows.
+    /// The operating system's CAs.
     System,
-    /// All: connections are encrypted, but it is not known with whom.
+    /// No verification: connections are encrypted but not authenticated.
     Anybody,
 }
 
-/// Which TLS is spoken.
+/// The enabled TLS versions and cipher suites.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Protocol {
     pub versions: Versions,
@@ -107,7 +107,7 @@ pub enum Versions {
     Only13,
 }
 
-/// The flags that named the files, without their dashes.
+/// Names of the flags that configure each file, without leading dashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlagNames {
     pub cert: &'static str,
@@ -142,23 +142,23 @@ impl FlagNames {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// In etcd's words.
+    /// Matches etcd's message.
     #[error("open {path}: {why}", path = path.display(), why = read::reason(error))]
     Read { flag: &'static str, path: PathBuf, error: std::io::Error },
     #[error("--{flag} {path}: {what}", path = path.display())]
     Content { flag: &'static str, path: PathBuf, what: String },
-    /// In etcd's words, with the files.
+    /// etcd's message, extended with the file names.
     #[error(
         "--{flag} {cert}: tls: private key does not match public key (--{key_flag} {key})",
         cert = pair.cert.display(),
         key = pair.key.display()
     )]
     OtherKey { flag: &'static str, key_flag: &'static str, pair: Pair },
-    #[error("--{flag}: no authority of the operating system was found; name one")]
+    #[error("--{flag}: no system CA bundle found; specify a CA file")]
     NoSystemAuthorities { flag: &'static str },
-    #[error("cannot make a certificate: {0}")]
+    #[error("failed to generate certificate: {0}")]
     Make(#[from] rcgen::Error),
-    /// What should sign certificates can't.
+    /// The CA's files cannot be used for signing.
     #[error("{path}: {what}", path = path.display())]
     Authority { path: PathBuf, what: String },
     #[error("{path}: {error}", path = path.display())]
@@ -168,7 +168,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The flag that it is about, where the message does not name it.
+    /// Returns the responsible flag if the message does not already name it.
     pub fn about(&self) -> Option<String> {
         match self {
             Error::Read { flag, .. } => Some(format!("--{flag}")),
@@ -183,15 +183,15 @@ impl Error {
     }
 }
 
-/// TLS for incoming connections. Clones share it.
+/// TLS configuration for incoming connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ServerTls(Arc<Reloading<ServerConfig>>);
 
 impl ServerTls {
-    /// `protocols` are offered by ALPN, the preferred one first.
+    /// Loads the configuration. `protocols` are offered by ALPN in order of preference.
     ///
     /// # Errors
-    /// Names the flag and the file that cannot be used.
+    /// Fails if a file is unreadable or invalid. The error identifies the flag and file.
     pub fn load(files: &Files, protocols: &[&[u8]]) -> Result<ServerTls, Error> {
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.to_vec()).collect();
         let (mut paths, files) = (files.paths(&files.shown), files.clone());
@@ -204,19 +204,19 @@ impl ServerTls {
         Ok(ServerTls(Arc::new(Reloading::new(paths, Box::new(build))?)))
     }
 
-    /// Configures the next handshake: by the files as they are, or as they were when last valid.
+    /// Returns the configuration for the next handshake, from the last valid version of the files.
     pub fn current(&self) -> Arc<ServerConfig> {
         self.0.current()
     }
 }
 
-/// TLS for connections to peers. Clones share it.
+/// TLS configuration for outgoing peer connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ClientTls(Arc<Reloading<ClientConfig>>);
 
 impl ClientTls {
     /// # Errors
-    /// Names the flag and the file that cannot be used.
+    /// Fails if a file is unreadable or invalid. The error identifies the flag and file.
     pub fn load(files: &Files, protocols: &[&[u8]]) -> Result<ClientTls, Error> {
         let protocols: Vec<Vec<u8>> = protocols.iter().map(|name| name.to_vec()).collect();
         let (paths, files) = (files.paths(files.dialled()), files.clone());
@@ -228,15 +228,15 @@ impl ClientTls {
         Ok(ClientTls(Arc::new(Reloading::new(paths, Box::new(build))?)))
     }
 
-    /// Configures the next handshake: by the files as they are, or as they were when last valid.
+    /// Returns the configuration for the next handshake, from the last valid version of the files.
     pub fn current(&self) -> Arc<ClientConfig> {
         self.0.current()
     }
 }
 
 impl Files {
-    /// Certificate and key under `dir`, made for these hosts unless they are there from before.
-    /// Peers that use such certificates do not check each other, as in etcd.
+    /// Uses a self-signed certificate for `hosts` in `dir`, generating it if missing. As in etcd,
+    /// peers with such certificates do not verify each other.
     pub fn automatic(
         dir: &Path,
         hosts: &[String],
@@ -282,7 +282,7 @@ impl Versions {
     }
 }
 
-/// A verifier that only checks that a server has the key of its certificate.
+/// Returns a verifier that only checks that the server holds its certificate's private key.
 pub(crate) fn accept_any_server() -> Arc<dyn rustls::client::danger::ServerCertVerifier> {
     Arc::new(skip_verify::Accept::new(&provider()))
 }

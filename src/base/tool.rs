@@ -1,5 +1,4 @@
-//! What all tools of the command line have in common: how they read their arguments, reach members
-//! and end.
+//! Shared support for command-line tools: argument parsing, client connections and exit codes.
 
 pub mod client;
 pub mod failure;
@@ -22,14 +21,14 @@ use clap::{
 
 use failure::{Failure, failed};
 
-/// An error as Go words it: without a capital letter and the number.
+/// Formats an I/O error like Go: lowercase, without the error number.
 pub fn plain(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text.to_lowercase()
 }
 
-/// How a tool prints what it has found.
+/// Output options.
 #[derive(Debug, Args)]
 pub struct Output {
     /// Output format.
@@ -47,14 +46,14 @@ pub enum Format {
 
 #[derive(Debug)]
 pub enum Parsed<A> {
-    /// The user asked for help.
+    /// Help text to print.
     Print(String),
     Run(A),
 }
 
-/// Reads a command line; what is wrong with it is said in one line.
+/// Parses a command line. Errors are reduced to a single line.
 pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> {
-    // Usage lines would otherwise begin with the first argument, without the program.
+    // Otherwise usage lines would start with the first argument instead of the binary name.
     let command = A::command();
     let name = command.get_name().to_owned();
     let matches = command.bin_name(name).try_get_matches_from(arguments);
@@ -90,7 +89,7 @@ pub fn parse<A: Parser>(arguments: Vec<OsString>) -> Result<Parsed<A>, Failure> 
     }
 }
 
-/// The end of a message about an unknown flag or command; empty if none is similar.
+/// Returns a "did you mean" suffix for an unknown flag or command, or an empty string.
 pub fn suggestion(error: &clap::Error) -> String {
     let similar = match error
         .get(ContextKind::SuggestedSubcommand)
@@ -104,15 +103,15 @@ pub fn suggestion(error: &clap::Error) -> String {
     similar.map(|word| format!("; did you mean {word:?}?")).unwrap_or_default()
 }
 
-/// Prints a tool's output. The tool has then succeeded, whether or not anything reads it.
+/// Prints a tool's output and returns success, even if stdout is closed.
 pub fn print(text: &str) -> ExitCode {
     use std::io::Write;
-    // A reader that has seen enough (`orrery --help | head`) is no failure.
+    // A closed pipe (`orrery --help | head`) is not a failure.
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
 }
 
-/// The file of another program: by its path, or by its name in the folders of PATH.
+/// Resolves an executable to an absolute path, searching `PATH` for a bare name.
 pub fn find_program(named: &Path) -> Option<PathBuf> {
     let runs = |file: &PathBuf| {
         file.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0)
@@ -128,43 +127,43 @@ pub fn find_program(named: &Path) -> Option<PathBuf> {
     std::path::absolute(found?).ok()
 }
 
-/// The arguments of this process, without the program's name.
+/// Returns the process's arguments, without the binary name.
 pub fn arguments() -> impl Iterator<Item = OsString> {
     std::env::args_os().skip(1)
 }
 
-/// The variables of this process.
+/// Returns the process's environment variables.
 pub fn variables() -> impl Iterator<Item = (OsString, OsString)> {
     std::env::vars_os()
 }
 
-/// Asks whoever sits at the terminal whether to go on and do `what`.
+/// Prompts the user to confirm `action`.
 ///
 /// # Errors
-/// Nobody does.
+/// Fails if stdin is not a terminal.
 pub fn confirm(what: &str) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
-        return Err(failed(format!("nobody can be asked whether to {what}; give -y")));
+        return Err(failed(format!("stdin is not a terminal; pass -y to {what}")));
     }
-    eprint!("Go on? (y/n): ");
+    eprint!("Continue? (y/n): ");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(failed)?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
-/// The name that this process was called by, without the folder.
+/// Returns the file name that this process was invoked as.
 pub fn program() -> String {
     let path = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Each client takes a file. The soft limit that processes start with is often kept low for old
-/// programs; a process may raise it to the hard limit by itself, as every Go program does.
+/// Raises the soft open file limit to the hard limit, as every Go binary does. Each client needs a
+/// descriptor, and the soft limit is often kept low for legacy software.
 pub fn allow_files() {
     use nix::sys::resource::{Resource::RLIMIT_NOFILE, getrlimit, setrlimit};
     let raised =
         getrlimit(RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(RLIMIT_NOFILE, most, most));
     if let Err(error) = raised {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
 }

@@ -1,4 +1,4 @@
-//! The words of the project: numbers that have a meaning, each with a type of its own.
+//! Core domain types: revisions, ids, key ranges and versions.
 
 mod format;
 mod key_kind;
@@ -22,25 +22,25 @@ pub use timing::Timing;
 pub use trace_context::TraceContext;
 pub use version::Version;
 
-/// A point in the history of the key space; grows by one per applied write transaction, and jumps
-/// when a cluster is recovered by force.
+/// A position in the history of the key space. Each applied write transaction increments it, and a
+/// forced recovery bumps it.
 ///
-/// Revision 1 is the empty store, so the first write creates revision 2 (as in etcd).
+/// As in etcd, revision 1 is the empty store, so the first write creates revision 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(i64);
 
 impl Revision {
     pub const EMPTY_STORE: Revision = Revision(1);
 
-    /// Before anything was written; etcd lets a store that was never compacted be compacted here.
+    /// Precedes all writes. etcd accepts a compaction at 0 if the store was never compacted.
     pub const BEFORE_ALL: Revision = Revision(0);
 
-    /// `None` for what the wire uses as "not set": zero and negative numbers.
+    /// Returns `None` for zero and negative values, which mean "unset" on the wire.
     pub fn from_wire(raw: i64) -> Option<Revision> {
         (raw > 0).then_some(Revision(raw))
     }
 
-    /// The number that the wire and the disk use.
+    /// Returns the value used on the wire and on disk.
     pub fn get(self) -> i64 {
         self.0
     }
@@ -49,7 +49,7 @@ impl Revision {
         Revision(self.0 + 1)
     }
 
-    /// The revision before this one; `None` before the first.
+    /// Returns the preceding revision, or `None` for the first.
     pub fn previous(self) -> Option<Revision> {
         Revision::from_wire(self.0 - 1)
     }
@@ -61,19 +61,19 @@ impl fmt::Display for Revision {
     }
 }
 
-/// One change within a revision: a transaction numbers its changes from 0.
+/// One change within a revision. A transaction numbers its changes from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubRevision {
     pub main: Revision,
     pub sub: i64,
 }
 
-/// Name of a lease. Zero on the wire means "no lease", which here is `Option::None`.
+/// A lease id. The wire's 0 for "no lease" is represented as `Option::None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(std::num::NonZeroI64);
 
 impl LeaseId {
-    /// `None` for zero. Negative ids are valid: clients may choose them.
+    /// Returns `None` for 0. Negative ids are valid, because clients may choose them.
     pub fn from_wire(raw: i64) -> Option<LeaseId> {
         std::num::NonZeroI64::new(raw).map(LeaseId)
     }
@@ -83,7 +83,7 @@ impl LeaseId {
     }
 }
 
-/// Name of a member, which is its Raft node id as well. Printed as etcd prints it: in hex.
+/// A member id, which is also its Raft node id. Displayed in hex, as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
@@ -93,7 +93,7 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// Name of a cluster. Printed as etcd prints it: in hex.
+/// A cluster id. Displayed in hex, as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
@@ -103,7 +103,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Which member of which cluster this is.
+/// A member's cluster id and member id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,

@@ -1,4 +1,4 @@
-//! The state on disk: one RocksDB, whose tables are all described in one file.
+//! The state machine's storage: a single RocksDB. `tables.rs` defines all tables and encodings.
 
 pub mod metering;
 pub mod tables;
@@ -62,7 +62,7 @@ pub use transfer::{CHUNK_BYTES, Export, Import};
 pub(crate) use verify::take_suspicion;
 pub(crate) use yield_cpu::{ahead_if, yield_cpu};
 
-/// Handle to the open store; clones share it.
+/// A handle to the open store. Cheap to clone.
 #[derive(Clone)]
 pub struct Storage {
     shared: Arc<Shared>,
@@ -74,7 +74,7 @@ struct Shared {
     engine: Engine,
     /// Installing a snapshot replaces the generation; readers of the old one keep it alive.
     current: ArcSwap<Generation>,
-    /// Number of the newest generation, including unfinished ones.
+    /// The highest generation number allocated, including unfinished imports.
     newest: AtomicU64,
 }
 
@@ -82,92 +82,91 @@ struct Shared {
 pub enum Error {
     #[error("{0}")]
     Engine(String),
-    #[error("{table}: a row does not decode: {what}")]
+    #[error("{table}: row does not decode: {what}")]
     Corrupt { table: &'static str, what: String },
     #[error("{path}: {what}")]
     Files { path: PathBuf, what: String },
-    /// The received data is not the snapshot that was announced; the store is unchanged.
-    #[error("snapshot refused: {0}")]
+    /// The received data does not match the announced snapshot. The store is unchanged.
+    #[error("snapshot rejected: {0}")]
     Import(&'static str),
-    /// See [`Snapshot::while_wanted`].
-    #[error("nobody waits for this read any more")]
+    /// See [`Snapshot::cancel_on_drop`].
+    #[error("read was cancelled")]
     Unwanted,
 }
 
-/// Where the store keeps its files.
+/// The location of the store's files.
 pub enum Place<'a> {
     Directory(&'a Path),
     /// For tests and simulation: RocksDB's in-memory environment.
     Memory,
 }
 
-/// How far the state has got.
+/// The Raft position of the applied state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     pub applied: Option<LogId>,
-    /// The newest Raft membership, with the entry it came from.
+    /// The latest Raft membership, with the id of its entry.
     pub membership: Option<(LogId, Bytes)>,
 }
 
-/// Bytes of rows before compression, and how many of them can still be seen (an estimate).
-/// `sizes.rs` says what is counted.
+/// The uncompressed size of all rows, and an estimate of the live part. See `sizes.rs` for what is
+/// counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     pub on_disk: u64,
     pub in_use: u64,
 }
 
-/// When a version of a key was written, and its row in [`Table::Versions`].
+/// The revision of a key's version, and its row in [`Table::Versions`].
 pub type Found = (Revision, Bytes);
 
-/// Whether rows that are read stay in the cache for later reads.
+/// Controls whether a read populates the block cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caching {
     Fill,
-    /// For large reads that would push out what requests need.
+    /// For large scans, which would evict the working set.
     Spare,
 }
 
-/// A source of rows: a [`Snapshot`], or a [`Batch`] with all its changes.
+/// Read access to rows: a [`Snapshot`], or a [`Batch`] including its pending changes.
 pub trait Rows {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// For reading many rows of a table by their keys; costs least in the order of the keys.
+    /// Returns a reader for many point lookups in one table. Cheapest in key order.
     fn lookups(&self, table: Table, caching: Caching) -> Lookups<'_>;
 
-    /// The newest version of a user key at or before a revision, tombstones included. `key` is
-    /// [`tables::escaped`], and `at` no later than the newest revision of these rows.
+    /// Returns a user key's latest version at or before `rev`, including tombstones. `key` must be
+    /// encoded by [`tables::escape`], and `rev` must not exceed the current revision.
     fn newest_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error>;
 
-    /// Rows in the order of their keys, up to an end; the cursor is on no row before the first
-    /// [`Cursor::seek`].
+    /// Returns a cursor in key order, up to `end`. It is unpositioned until [`Cursor::seek`].
     fn cursor_to(&self, table: Table, end: End<'_>) -> Cursor<'_>;
 
-    /// The same for all rows of a table.
+    /// Returns a cursor over a whole table.
     fn cursor(&self, table: Table) -> Cursor<'_> {
         self.cursor_to(table, End::OfTable)
     }
 
-    /// What is known of the number of user keys; `None` where rows may have changes that it lacks.
+    /// Returns the key count cache, or `None` if it may not reflect these rows.
     fn census(&self) -> Option<&Census>;
 }
 
 impl Storage {
-    /// Opens the store in the newest format, or creates an empty one if there is none.
+    /// Opens the store in the newest format, creating it if needed.
     ///
     /// # Errors
-    /// [`Error::Files`] if the directory is not as this module left it, or has a newer format.
+    /// Fails with [`Error::Files`] if the directory is inconsistent or has a newer format.
     pub fn open(place: Place<'_>) -> Result<Storage, Error> {
         Storage::open_as(place, Format::NEWEST)
     }
 
-    /// The same in this format. Converting to a later one takes no time to speak of; going back
-    /// copies the store, which needs as much space again.
+    /// Opens the store and converts it to `format`. An upgrade is nearly instant; a downgrade
+    /// copies the store, which temporarily doubles its size.
     pub fn open_as(place: Place<'_>, format: Format) -> Result<Storage, Error> {
         Storage::open_observed(place, format, &mut |_| ())
     }
 
-    /// `step` is called after each step of a conversion, since a crash could follow it.
+    /// Calls `step` at each crash point of a conversion.
     fn open_observed(
         place: Place<'_>,
         format: Format,
@@ -178,14 +177,14 @@ impl Storage {
         Storage::of(engine, generation, step)
     }
 
-    /// Opens the store of a directory that lacks files, such as one that was copied while a process
-    /// had it open: as it was at the last moment for which all files are there.
+    /// Opens a store with missing files, such as a copy taken while it was open, at the latest
+    /// state for which all files exist.
     ///
-    /// `is_early_enough` is asked whether everything after an entry is available elsewhere.
+    /// `can_replay` must return whether all entries after the given one are available elsewhere.
     ///
     /// # Errors
-    /// [`Error::Files`] if there is no such moment, or the answer is no; nothing has been changed
-    /// then.
+    /// Fails with [`Error::Files`], and changes nothing, if there is no such state or `can_replay`
+    /// returns false.
     pub fn open_earlier(
         directory: &Path,
         format: Format,
@@ -196,7 +195,8 @@ impl Storage {
         Storage::of(engine, generation, &mut |_| ())
     }
 
-    /// Replaces the generation by a copy if it is of a later format than the engine's.
+    /// Creates the handle. Downgrades by copying if the generation is newer than the engine's
+    /// format.
     fn of(
         engine: Engine,
         generation: Generation,
@@ -214,8 +214,8 @@ impl Storage {
         Ok(storage)
     }
 
-    /// The same store, limited to this part of the replicated state: it takes nothing else from
-    /// snapshots. Must be called before anything is stored.
+    /// Restricts the store to `scope`; imports skip all other rows. Must be called before the first
+    /// write.
     pub fn limited_to(self, scope: Scope) -> Storage {
         Storage { scope, ..self }
     }
@@ -230,12 +230,12 @@ impl Storage {
         Snapshot::of(moment, self.scope, Arc::downgrade(latest))
     }
 
-    /// Returns when everything applied before the call is on disk.
+    /// Blocks until everything applied before the call is durable.
     pub fn flush(&self) -> Result<(), Error> {
         self.shared.current.load_full().flush()
     }
 
-    /// The newest entry known to be on disk with everything before it.
+    /// Returns the last entry up to which the state is known to be durable.
     pub fn durable(&self) -> Option<LogId> {
         self.shared.current.load().durable()
     }
@@ -244,49 +244,49 @@ impl Storage {
         self.shared.current.load().sizes()
     }
 
-    /// Snapshots of the store that are open now.
+    /// Returns the number of open [`Snapshot`]s.
     pub fn open_snapshots(&self) -> u64 {
         Arc::weak_count(&self.shared.latest) as u64
     }
 
-    /// Rewrites all files to give back the space of removed rows. The larger the store, the longer
-    /// this takes, and it needs [`Unit::compaction_bytes`] of free space; it blocks nothing.
+    /// Rewrites all files to reclaim the space of deleted rows, without blocking reads or writes.
+    /// Takes longer for larger stores, and needs [`SizeUnit::compaction_bytes`] of free space.
     ///
-    /// Returns false if it stopped early, because long reads keep the space that it needs.
+    /// Returns false if it stopped early because long reads pin the space it needs.
     pub fn reclaim(&self) -> Result<bool, Error> {
         self.shared.current.load_full().reclaim()
     }
 
-    /// Whether RocksDB may rewrite files when it wants to, which takes space before it frees any.
+    /// Enables or disables RocksDB's automatic compactions, which use space before freeing any.
     pub fn let_compact(&self, allowed: bool) -> Result<(), Error> {
         self.shared.current.load_full().let_compact(allowed)
     }
 
-    /// Rows in files and in memory, including removed ones and the markers that remove them.
+    /// Returns the row count of all files and memtables, including deleted rows and tombstones.
     pub fn rows(&self) -> u64 {
         self.shared.current.load().rows()
     }
 
-    /// Bytes that the files take on the disk.
+    /// Returns the total size of the SST files.
     pub fn file_bytes(&self) -> u64 {
         self.shared.current.load().file_bytes()
     }
 
-    /// Starts to receive a snapshot from another member. Readers and writers continue with the
-    /// current state until [`Import::finish`].
+    /// Starts importing a snapshot from another member. Readers and writers keep using the current
+    /// state until [`Import::finish`].
     pub fn begin_import(&self) -> Result<Import, Error> {
         let number = self.shared.newest.fetch_add(1, Ordering::Relaxed) + 1;
         Ok(Import::new(self.clone(), self.shared.engine.create(number)?))
     }
 
-    /// An import that has received all of a snapshot, of this store or another one.
+    /// Copies `snapshot`, which may be from any store, into an import that is ready to finish.
     pub fn copy_of(&self, snapshot: &Snapshot) -> Result<Import, Error> {
         let mut import = self.begin_import()?;
         snapshot.export().try_for_each(|chunk| import.chunk(chunk?))?;
         Ok(import)
     }
 
-    /// Replaces the current generation by a complete and flushed one, on disk first.
+    /// Makes a complete, flushed generation current: first on disk, then in memory.
     fn switch(
         &self,
         next: Arc<Generation>,

@@ -1,5 +1,5 @@
-//! Reading a file of bbolt. Nothing in it is trusted: lengths are checked before they are used,
-//! keys must ascend, and a walk that meets more pages than there are ends with an error.
+//! bbolt reader. The file is untrusted: lengths are checked before use, keys must ascend, and a
+//! scan fails if it visits more pages than the file has.
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
 
@@ -8,14 +8,14 @@ use super::{
     u16_at, u32_at, u64_at,
 };
 
-/// Page sizes of bbolt are those of machines' memory.
+/// Bounds on the page size, which bbolt takes from the OS.
 const PAGE_BYTES_MIN: u32 = 1 << 10;
 const PAGE_BYTES_MAX: u32 = 1 << 24;
 
-/// Far above the height of a file that fills the largest disk.
+/// Maximum tree height, far above that of a file filling the largest disk.
 const HEIGHT_MAX: usize = 64;
 
-/// An open file.
+/// An open bbolt file.
 #[derive(Debug)]
 pub struct Database {
     file: File,
@@ -25,14 +25,14 @@ pub struct Database {
 /// Key and value.
 pub type Row<'a> = (&'a [u8], &'a [u8]);
 
-/// The rows of a bucket in the order of their keys.
+/// A cursor over a bucket's rows in key order.
 pub struct Rows<'a> {
     database: &'a Database,
-    /// From the root to the page whose rows are next; with the next element of each.
+    /// Pages from the root to the current leaf, each with the index of its next element.
     path: Vec<(Page, usize)>,
-    /// Pages that the walk may still meet.
+    /// Number of pages the scan may still visit. Guards against cycles.
     pages_left: u64,
-    /// What was returned last.
+    /// The current row.
     key: Vec<u8>,
     value: Vec<u8>,
     is_bucket: bool,
@@ -42,19 +42,19 @@ struct Page {
     number: u64,
     kind: Kind,
     count: usize,
-    /// With its header.
+    /// Page contents, including the header.
     bytes: Vec<u8>,
 }
 
 impl Database {
-    /// # Errors [`Error::NotBbolt`] in bbolt's words, when neither meta can be used.
+    /// Opens a bbolt file. Fails with [`Error::NotBbolt`] if neither meta page is valid.
     pub fn open(file: File) -> Result<Database, Error> {
         let bytes = file.metadata()?.len();
         let first = read_meta(&file, 0)?;
         let (first, page_bytes) = match first {
             Ok(meta) => (Ok(meta), meta.page_bytes),
             Err(what) => {
-                // Without the first meta, the page size is where the second one is found.
+                // The first meta is invalid, so find the page size by probing for the second.
                 let mut size = PAGE_BYTES_MIN;
                 let is_there = |size: u32| matches!(read_meta(&file, size.into()), Ok(Ok(_)));
                 while size < PAGE_BYTES_MAX && !is_there(size) {
@@ -76,12 +76,12 @@ impl Database {
         }
         let database = Database { file, meta };
         if database.bytes().is_none_or(|needed| needed > bytes) {
-            return Err(Error::NotBbolt("the file is cut off"));
+            return Err(Error::NotBbolt("file is truncated"));
         }
         Ok(database)
     }
 
-    /// Bytes of the file that belong to the database; anything after them does not.
+    /// Returns the database size in bytes, excluding any trailing data in the file.
     pub fn size(&self) -> u64 {
         self.bytes().unwrap_or(u64::MAX)
     }
@@ -90,7 +90,7 @@ impl Database {
         self.meta.pages.checked_mul(self.meta.page_bytes.into())
     }
 
-    /// Names of all buckets, in order.
+    /// Returns the names of all buckets, sorted.
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
         let mut rows = self.rows(self.meta.root)?;
@@ -102,7 +102,7 @@ impl Database {
         Ok(names)
     }
 
-    /// The rows of a bucket; `None` when there is no such bucket.
+    /// Returns a cursor over a bucket, or `None` if the bucket does not exist.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Rows<'_>>, Error> {
         let mut rows = self.rows(self.meta.root)?;
         while rows.step()? {
@@ -113,7 +113,7 @@ impl Database {
         Ok(None)
     }
 
-    /// All rows of a bucket that is known to be small; empty when there is no such bucket.
+    /// Loads a small bucket into memory. Returns an empty map if the bucket does not exist.
     pub fn small_bucket(&self, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
         let mut found = BTreeMap::new();
         if let Some(mut rows) = self.bucket(name.as_bytes())? {
@@ -124,9 +124,9 @@ impl Database {
         Ok(found)
     }
 
-    /// The rows of the bucket that an element's value describes.
+    /// Returns a cursor for an encoded bucket header.
     fn rows_of(&self, bucket: &[u8]) -> Result<Rows<'_>, Error> {
-        let corrupt = Error::Corrupt { page: self.meta.root, what: "a bucket has no root" };
+        let corrupt = Error::Corrupt { page: self.meta.root, what: "bucket has no root" };
         match u64_at(bucket, 0) {
             Some(0) => {
                 let bytes = bucket.get(BUCKET_BYTES..).ok_or(corrupt)?.to_vec();
@@ -156,31 +156,31 @@ impl Database {
         }
     }
 
-    /// A page with those that continue it, and how many pages that makes.
+    /// Reads a page with its overflow pages. Also returns the number of pages read.
     fn page(&self, number: u64) -> Result<(Page, u64), Error> {
         let corrupt = |what| Error::Corrupt { page: number, what };
         if number >= self.meta.pages {
-            return Err(corrupt("it lies behind the last page"));
+            return Err(corrupt("page id out of bounds"));
         }
         let page_bytes = u64::from(self.meta.page_bytes);
         let place = number * page_bytes;
         let mut header = [0; PAGE_HEADER_BYTES];
         self.file.read_exact_at(&mut header, place)?;
         if u64_at(&header, 0) != Some(number) {
-            return Err(corrupt("it has another number"));
+            return Err(corrupt("page id mismatch"));
         }
         let pages = 1 + u64::from(u32_at(&header, 12).unwrap_or(0));
         if pages > self.meta.pages - number {
-            return Err(corrupt("it is longer than the file"));
+            return Err(corrupt("overflow extends past end of file"));
         }
-        let length = usize::try_from(pages * page_bytes).map_err(|_| corrupt("it is too long"))?;
+        let length = usize::try_from(pages * page_bytes).map_err(|_| corrupt("page too large"))?;
         let mut bytes = vec![0; length];
         self.file.read_exact_at(&mut bytes, place)?;
         Ok((Page::parse(number, bytes)?, pages))
     }
 }
 
-/// The meta at a place of the file, or what is wrong with it.
+/// Reads the meta page at `offset`. The inner error is the reason it is invalid.
 fn read_meta(file: &File, page: u64) -> Result<Result<Meta, &'static str>, Error> {
     let mut bytes = [0; META_BYTES + 8];
     match file.read_exact_at(&mut bytes, page + PAGE_HEADER_BYTES as u64) {
@@ -191,7 +191,7 @@ fn read_meta(file: &File, page: u64) -> Result<Result<Meta, &'static str>, Error
 }
 
 impl Rows<'_> {
-    /// The next row; `None` after the last one. Buckets within the bucket are skipped.
+    /// Returns the next row, or `None` at the end. Skips nested buckets.
     pub fn next_row(&mut self) -> Result<Option<Row<'_>>, Error> {
         while self.step()? {
             if !self.is_bucket {
@@ -201,7 +201,7 @@ impl Rows<'_> {
         Ok(None)
     }
 
-    /// Goes to the next element of a leaf; `false` when there is none.
+    /// Advances to the next leaf element. Returns `false` at the end.
     fn step(&mut self) -> Result<bool, Error> {
         while let Some((page, next)) = self.path.last_mut() {
             if *next == page.count {
@@ -215,7 +215,7 @@ impl Rows<'_> {
                     let (flags, key, value) = page.row(at)?;
                     let is_first = self.key.is_empty();
                     if key.is_empty() || (!is_first && key <= self.key.as_slice()) {
-                        return Err(page.corrupt("its keys do not ascend"));
+                        return Err(page.corrupt("keys out of order"));
                     }
                     self.is_bucket = flags & IS_BUCKET != 0;
                     self.key.clear();
@@ -229,7 +229,7 @@ impl Rows<'_> {
                     self.descend(child)?;
                 }
                 Kind::Meta | Kind::Freelist => {
-                    return Err(page.corrupt("it is not a bucket's page"));
+                    return Err(page.corrupt("not a branch or leaf page"));
                 }
             }
         }
@@ -239,9 +239,9 @@ impl Rows<'_> {
     fn descend(&mut self, child: u64) -> Result<(), Error> {
         let (page, pages) = self.database.page(child)?;
         let left = self.pages_left.checked_sub(pages);
-        self.pages_left = left.ok_or_else(|| page.corrupt("it is used more than once"))?;
+        self.pages_left = left.ok_or_else(|| page.corrupt("multiple references"))?;
         if self.path.len() == HEIGHT_MAX {
-            return Err(page.corrupt("it lies too deep"));
+            return Err(page.corrupt("tree too deep"));
         }
         self.path.push((page, 0));
         Ok(())
@@ -252,33 +252,33 @@ impl Page {
     fn parse(number: u64, bytes: Vec<u8>) -> Result<Page, Error> {
         let corrupt = |what| Error::Corrupt { page: number, what };
         let (Some(flags), Some(count)) = (u16_at(&bytes, 8), u16_at(&bytes, 10)) else {
-            return Err(corrupt("it is cut off"));
+            return Err(corrupt("truncated page"));
         };
         let kinds = [Kind::Branch, Kind::Leaf, Kind::Meta, Kind::Freelist];
         let kind = kinds.into_iter().find(|kind| *kind as u16 == flags);
-        let kind = kind.ok_or_else(|| corrupt("its kind is unknown"))?;
+        let kind = kind.ok_or_else(|| corrupt("unknown page type"))?;
         Ok(Page { number, kind, count: count.into(), bytes })
     }
 
-    /// Flags, key and value.
+    /// Returns the flags, key and value of a leaf element.
     fn row(&self, at: usize) -> Result<(u32, &[u8], &[u8]), Error> {
         let start = PAGE_HEADER_BYTES + at * ELEMENT_BYTES;
         let word = |number: usize| {
-            u32_at(&self.bytes, start + number * 4).ok_or_else(|| self.corrupt("it is cut off"))
+            u32_at(&self.bytes, start + number * 4).ok_or_else(|| self.corrupt("truncated page"))
         };
         let (flags, offset) = (word(0)?, word(1)? as usize);
         let (key_bytes, value_bytes) = (word(2)? as usize, word(3)? as usize);
         let data = self.bytes.get(start + offset..).unwrap_or_default();
         let data = data.get(..key_bytes + value_bytes);
-        let data = data.ok_or_else(|| self.corrupt("a row lies outside of it"))?;
+        let data = data.ok_or_else(|| self.corrupt("row out of bounds"))?;
         let (key, value) = data.split_at(key_bytes);
         Ok((flags, key, value))
     }
 
-    /// The page that an element of a branch stands for.
+    /// Returns the child page id of a branch element.
     fn child(&self, at: usize) -> Result<u64, Error> {
         let start = PAGE_HEADER_BYTES + at * ELEMENT_BYTES;
-        u64_at(&self.bytes, start + 8).ok_or_else(|| self.corrupt("it is cut off"))
+        u64_at(&self.bytes, start + 8).ok_or_else(|| self.corrupt("truncated page"))
     }
 
     fn corrupt(&self, what: &'static str) -> Error {

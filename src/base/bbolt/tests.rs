@@ -1,4 +1,4 @@
-//! Files that were written are read again; damaged ones are refused.
+//! Round-trip and corruption tests for the bbolt reader and writer.
 
 use std::{
     collections::BTreeMap,
@@ -47,7 +47,7 @@ fn numbered(rows: u32, value: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     (0..rows).map(|number| (number.to_be_bytes().to_vec(), value.to_vec())).collect()
 }
 
-/// Buckets of every shape: none, one leaf, values over many pages, a tree of three heights.
+/// Returns buckets of every shape: empty, single leaf, overflow pages, and a 3-level tree.
 fn content() -> Content {
     Content::from([
         ("empty".into(), BTreeMap::new()),
@@ -90,7 +90,7 @@ fn what_is_no_file_of_bbolt_is_refused_in_its_words() {
     assert_eq!(refused(b""), "invalid database");
     assert_eq!(refused(&[7; 10_000]), "invalid database");
     let bytes = written(&content());
-    assert_eq!(refused(&bytes[..bytes.len() - PAGE_BYTES]), "the file is cut off");
+    assert_eq!(refused(&bytes[..bytes.len() - PAGE_BYTES]), "file is truncated");
     let damage = |at: usize| {
         let mut bytes = bytes.clone();
         bytes[PAGE_HEADER_BYTES + at] ^= 1;
@@ -110,7 +110,7 @@ fn keys_out_of_order_are_not_written() {
     }
 }
 
-/// A branch that is its own child.
+/// Makes each branch page its own child.
 #[test]
 fn pages_that_go_round_in_circles_end() {
     let content = Content::from([("tall".into(), numbered(30_000, &[1; 40]))]);
@@ -132,7 +132,7 @@ fn pages_that_go_round_in_circles_end() {
 }
 
 proptest! {
-    /// Whatever byte is changed: an error, or other rows, but no panic and an end.
+    /// Corrupt bytes may yield an error or different rows, but never a panic or an endless scan.
     #[test]
     fn damage_is_noticed_or_harmless(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),

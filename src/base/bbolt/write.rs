@@ -1,26 +1,26 @@
-//! Writing a file of bbolt from rows that come in order: each page is written once, full, and never
-//! looked at again. What is kept in memory is one page of each height of the tree.
+//! Bulk loader for bbolt files. Rows arrive sorted, so each page is filled, written once and never
+//! read back. Only one page per tree level is held in memory.
 //!
-//! The crate bbolt-rs, a port of the whole database with memory mapping and `unsafe` code, would
-//! insert row by row into transactions and copy pages on write, for the same file. The reader is
-//! ours for another reason: bbolt and its port map the file and trust what it says.
+//! The bbolt-rs crate ports the whole database, with mmap and `unsafe` code, and would build the
+//! same file through row-by-row transactions and copy-on-write. The reader is hand-written for a
+//! different reason: bbolt and its port map the file and trust its contents.
 
 use std::io::{self, Seek, SeekFrom, Write};
 
 use super::{BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, Kind, Meta, PAGE_BYTES, PAGE_HEADER_BYTES};
 
-/// Pages 0 and 1 are metas.
+/// Pages 0 and 1 are the meta pages.
 const FREELIST: u64 = 2;
 const FIRST_FREE: u64 = 3;
 
-/// A file that grows. Its metas are written last, so before [`Writer::finish`] bbolt can't read it.
+/// Builds a bbolt file. The file is invalid until [`Writer::finish`] writes the meta pages.
 pub struct Writer<W> {
     out: W,
     next_page: u64,
     root: Tree,
 }
 
-/// A bucket that grows: its rows must come in the order of their keys, each once.
+/// Builds one bucket. Keys must be added in strictly ascending order.
 pub struct Bucket<'a, W> {
     writer: &'a mut Writer<W>,
     name: String,
@@ -29,7 +29,7 @@ pub struct Bucket<'a, W> {
 }
 
 impl<W: Write + Seek> Writer<W> {
-    /// Starts a file at the beginning of `out`, which is empty.
+    /// Starts a file in `out`, which must be empty.
     pub fn new(mut out: W) -> io::Result<Writer<W>> {
         out.write_all(&[0; 2 * PAGE_BYTES])?;
         let mut writer = Writer { out, next_page: FREELIST, root: Tree::default() };
@@ -38,18 +38,18 @@ impl<W: Write + Seek> Writer<W> {
         Ok(writer)
     }
 
-    /// Begins a bucket. Buckets must come in the order of their names.
+    /// Starts a bucket. Buckets must be added in name order.
     pub fn bucket(&mut self, name: &str) -> Bucket<'_, W> {
         Bucket { writer: self, name: name.to_owned(), tree: Tree::default(), latest: None }
     }
 
-    /// The file, complete, and how large it is.
+    /// Completes the file, and returns it with its size in bytes.
     pub fn finish(mut self) -> io::Result<(W, u64)> {
         let root = std::mem::take(&mut self.root).finish(&mut self)?;
         let pages = self.next_page;
         self.out.seek(SeekFrom::Start(0))?;
         for transaction in [2, 1] {
-            let page_bytes = u32::try_from(PAGE_BYTES).expect("it is a small constant");
+            let page_bytes = u32::try_from(PAGE_BYTES).expect("page size fits in u32");
             let meta = Meta { page_bytes, root, freelist: FREELIST, pages, transaction };
             let mut page = header(transaction % 2, Kind::Meta, 0, 0);
             page.extend(meta.encode());
@@ -60,14 +60,14 @@ impl<W: Write + Seek> Writer<W> {
         Ok((self.out, pages * PAGE_BYTES as u64))
     }
 
-    /// Writes a page after all others; returns its number.
+    /// Appends a page and returns its id.
     fn page(&mut self, page: &Page) -> io::Result<u64> {
         let number = self.next_page;
         let pages = page.bytes().div_ceil(PAGE_BYTES);
         let count = u16::try_from(page.elements.len()).map_err(|_| too_much("a page"))?;
         let overflow = u32::try_from(pages - 1).map_err(|_| too_much("a page"))?;
         let mut bytes = header(number, page.kind, count, overflow);
-        // Where an element's key lies, counted from the element.
+        // Key offsets are relative to the element.
         let mut place = page.elements.len() * ELEMENT_BYTES;
         for element in &page.elements {
             let offset = u32::try_from(place).map_err(|_| too_much("a page"))?;
@@ -84,10 +84,10 @@ impl<W: Write + Seek> Writer<W> {
 }
 
 impl<W: Write + Seek> Bucket<'_, W> {
-    /// # Errors `InvalidInput` when the key is empty or does not come after all others.
+    /// Appends a row. Fails with `InvalidInput` if the key is empty or out of order.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         if key.is_empty() || self.latest.as_deref().is_some_and(|latest| latest >= key) {
-            let what = format!("bucket {}: a key is empty or not behind the others", self.name);
+            let what = format!("bucket {}: key is empty or out of order", self.name);
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
         let latest = self.latest.get_or_insert_default();
@@ -107,7 +107,7 @@ impl<W: Write + Seek> Bucket<'_, W> {
     }
 }
 
-/// The pages of a bucket that are not written yet, by their height: leaves first.
+/// The open page at each level of a bucket's tree, leaf level first.
 #[derive(Default)]
 struct Tree {
     heights: Vec<Page>,
@@ -126,7 +126,7 @@ impl Tree {
         self.push(writer, 0, element, key, value)
     }
 
-    /// Puts an element into the open page at this height, or into a new one when it is full.
+    /// Adds an element to the open page at `level`, flushing the page first if it is full.
     fn push<W: Write + Seek>(
         &mut self,
         writer: &mut Writer<W>,
@@ -149,7 +149,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Writes the open page at this height and notes it one height above.
+    /// Writes the open page at `level` and adds it to its parent.
     fn write<W: Write + Seek>(&mut self, writer: &mut Writer<W>, height: usize) -> io::Result<()> {
         let page = &mut self.heights[height];
         let number = writer.page(page)?;
@@ -160,7 +160,7 @@ impl Tree {
         self.push(writer, height + 1, element, &first, &[])
     }
 
-    /// Writes what is left; returns the number of the root page.
+    /// Flushes the remaining pages and returns the root page id.
     fn finish<W: Write + Seek>(mut self, writer: &mut Writer<W>) -> io::Result<u64> {
         if self.heights.is_empty() {
             let empty = Page { kind: Kind::Leaf, elements: Vec::new(), data: Vec::new() };
@@ -197,8 +197,8 @@ impl Page {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    /// Whether an element must go to the next page. A branch has two at least, so that the tree
-    /// grows narrower with each height.
+    /// Returns true if `element` must go to the next page. A branch holds at least 2 elements, so
+    /// that each level is narrower than the one below.
     fn is_full(&self, element: &Element) -> bool {
         let least = match self.kind {
             Kind::Branch => 2,
@@ -218,7 +218,7 @@ impl Page {
 }
 
 impl Element {
-    /// Size of its key and value.
+    /// Returns the size of the key and value.
     fn data_bytes(&self) -> usize {
         match self {
             Element::Row { key_bytes, value_bytes, .. } => {
@@ -228,7 +228,7 @@ impl Element {
         }
     }
 
-    /// `offset` is from the element to its key.
+    /// Appends the element to `out`. `offset` is the distance from the element to its key.
     fn encode(&self, offset: u32, out: &mut Vec<u8>) {
         let words = match self {
             Element::Row { flags, key_bytes, value_bytes } => {
@@ -262,5 +262,5 @@ fn length(part: &[u8]) -> io::Result<u32> {
 }
 
 fn too_much(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("{what} is larger than bbolt's format"))
+    io::Error::new(io::ErrorKind::InvalidInput, format!("{what} exceeds bbolt's size limit"))
 }

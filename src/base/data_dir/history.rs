@@ -1,7 +1,7 @@
-//! What a data directory records so that an earlier or diverged copy of it never serves.
+//! The start counter and divergence marker, which keep a stale or diverged copy from serving.
 //!
-//! Both records are files of their own: earlier releases ignore them, and would drop unknown fields
-//! from the identity file.
+//! Both are separate files: earlier releases ignore them, but would drop unknown fields from the
+//! identity file.
 
 use std::{
     fs::{self, File},
@@ -12,18 +12,18 @@ use std::{
 
 use super::DataDir;
 
-/// The number of starts, in decimal with a fixed width.
+/// Holds the number of starts as a fixed-width decimal.
 pub(super) const STARTS_FILE: &str = "starts";
 
-/// Exists once the data is known not to be the cluster's history, and holds the reason.
+/// Exists once the data has diverged from the cluster's history, and holds the reason.
 pub(super) const DIVERGED_FILE: &str = "diverged";
 
 impl DataDir {
-    /// Durably counts this start, and returns its number, from 1. Other members remember it: a
-    /// second start with the same number runs on an earlier copy of the directory.
+    /// Durably increments the start counter and returns it, starting at 1. Peers remember the
+    /// value: a repeated number reveals a stale copy of the directory.
     ///
     /// # Errors
-    /// The count can't be read or written. It is overwritten in place, which needs no free space.
+    /// Fails if the counter cannot be read or written. Updates are in place and need no free space.
     pub fn count_start(&self) -> io::Result<u64> {
         let mut file = open(&self.path.join(STARTS_FILE))?;
         let mut text = String::new();
@@ -39,11 +39,11 @@ impl DataDir {
         Ok(number)
     }
 
-    /// Durably marks the data as diverged, so that a restart does not let it vote or serve: the
-    /// member that had the evidence may be gone by then.
+    /// Durably marks the data as diverged, so that the member cannot vote or serve after a restart,
+    /// when the peer that had the evidence may be gone.
     ///
     /// # Errors
-    /// The mark can't be written.
+    /// Fails if the marker cannot be written.
     pub fn mark_diverged(&self, reason: &str) -> io::Result<()> {
         let mut file = open(&self.path.join(DIVERGED_FILE))?;
         writeln!(file, "{reason}")?;
@@ -51,16 +51,16 @@ impl DataDir {
         File::open(&self.path)?.sync_all()
     }
 
-    /// The reason, if the data is marked as diverged.
+    /// Returns the reason if the data is marked as diverged.
     pub fn divergence(&self) -> Option<String> {
         let path = self.path.join(DIVERGED_FILE);
         path.exists().then(|| fs::read_to_string(path).unwrap_or_default().trim().to_owned())
     }
 
-    /// Removes the mark: this data is the history of a new cluster from now on.
+    /// Removes the divergence marker, when the data becomes the history of a new cluster.
     ///
     /// # Errors
-    /// There is no mark, or it can't be removed.
+    /// Fails if the marker is missing or cannot be removed.
     pub fn clear_divergence(&self) -> io::Result<()> {
         fs::remove_file(self.path.join(DIVERGED_FILE))?;
         File::open(&self.path)?.sync_all()

@@ -1,4 +1,4 @@
-//! A data directory whose content is lost or damaged: noticing it, and making room for a new one.
+//! Detection and quarantine of a lost or corrupt data directory.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -13,15 +13,15 @@ use super::{
     read, take,
 };
 
-/// Followed by the time.
+/// Name prefix of quarantine directories. A timestamp follows.
 const ASIDE: &str = "damaged-";
 
-/// What a member is made of. The identity goes first: what an interruption leaves is then nobody's.
+/// A member's files. The identity file is moved first, so leftovers of a crash belong to no member.
 const OWN: [&str; 6] = [IDENTITY_FILE, "log", "state", "snapshots", STARTS_FILE, DIVERGED_FILE];
 
 impl DataDir {
-    /// Tells at any later time whether the directory is still this member's. One that can't be
-    /// looked at just then is.
+    /// Returns a closure that checks that the directory still belongs to this member. Transient I/O
+    /// errors count as intact.
     pub fn is_intact(&self) -> impl Fn() -> bool + Send + Sync + use<> {
         let (path, incarnation, identity) =
             (self.path.clone(), self.incarnation(), self.identity());
@@ -38,7 +38,7 @@ impl DataDir {
 }
 
 impl Error {
-    /// Whether the identity file is not what any release has written.
+    /// Returns true if the identity file is corrupt.
     pub fn is_damage(&self) -> bool {
         match self {
             Error::Io { error, .. } => error.kind() == io::ErrorKind::InvalidData,
@@ -47,22 +47,22 @@ impl Error {
     }
 }
 
-/// Whether this name in a directory is that of data that was set aside.
+/// Returns true if `name` is the name of a quarantine directory.
 pub fn is_set_aside(name: &std::ffi::OsStr) -> bool {
     name.to_string_lossy().starts_with(ASIDE)
 }
 
-/// How often data was set aside in a directory, and is still there.
+/// Returns the number of quarantine directories in `path`.
 pub fn count_set_aside(path: &Path) -> usize {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     entries.filter(|entry| is_set_aside(&entry.file_name())).count()
 }
 
-/// Moves a member's files into a new folder of their directory, and returns that. A log that is in
-/// `log_dir` goes into a folder of the same name there.
+/// Moves a member's files into a new quarantine directory under `path`, and returns it. Files in
+/// `log_dir` move to a subdirectory of `log_dir` with the same name.
 ///
 /// # Errors
-/// A process has the directory, or a file can't be moved.
+/// Fails if the directory is locked or a file cannot be moved.
 pub fn set_aside(path: &Path, log_dir: Option<&Path>) -> Result<PathBuf, Error> {
     let at = |error| Error::Io { path: path.to_owned(), error };
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
@@ -85,7 +85,7 @@ fn move_into(dir: &Path, name: &str, paths: Vec<PathBuf>) -> io::Result<()> {
             Ok(()) | Err(_) => {}
         }
     }
-    // Where all was lost there is nothing to keep, and nothing that counts as kept.
+    // Remove the directory if nothing was moved, so that it does not count as quarantined data.
     if fs::remove_dir(&aside).is_err() {
         File::open(&aside)?.sync_all()?;
     }

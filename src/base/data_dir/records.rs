@@ -1,5 +1,5 @@
-//! What a member notes in its directory while it runs: which formats may be there, before the first
-//! entry in one of them, and its URLs.
+//! Runtime updates to the identity file: the advertised URLs, and the required format, which is
+//! persisted before the first entry that needs it.
 
 use std::{
     path::PathBuf,
@@ -9,8 +9,7 @@ use std::{
 use super::{Error, OF_WITNESS, Owner, WITH_KEYS, read, write};
 use crate::types::Format;
 
-/// The way to note it. All writes to the identity file go through here, so that none undoes what
-/// another has written. Clones share it.
+/// Serializes all writes to the identity file, so that no update is lost. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Noted {
     path: PathBuf,
@@ -33,17 +32,16 @@ impl Noted {
         self.lock().format
     }
 
-    /// Notes, durably, that what this format adds may be in the directory: older programs refuse to
-    /// open it from then on.
+    /// Durably raises the required format. Older releases then refuse to open the directory.
     pub fn note(&self, format: Format) -> Result<(), Error> {
         self.change(|notes| notes.format = notes.format.max(format))
     }
 
-    /// Whether the flags have moved the member: their URLs differ from those last noted. If none
-    /// were, these are noted, and have not moved it: they may be older than the membership list.
+    /// Returns true if `advertised` differs from the saved URLs. If none are saved, saves these and
+    /// returns false, because the flags may be older than the membership list.
     ///
     /// # Errors
-    /// The directory can't be written.
+    /// Fails if the identity file cannot be written.
     pub fn has_moved(&self, advertised: &[String]) -> Result<bool, Error> {
         if advertised.is_empty() {
             return Ok(false);
@@ -54,12 +52,12 @@ impl Noted {
         Ok(self.lock().advertised != advertised)
     }
 
-    /// Durably notes that the membership list is newer than these URLs of the flags.
+    /// Persists the URLs from the flags, recording that the membership list supersedes them.
     pub fn note_advertised(&self, advertised: &[String]) -> Result<(), Error> {
         self.change(|notes| notes.advertised = advertised.to_vec())
     }
 
-    /// Replaces the identity file, but for the notes, which are not the owner's to change.
+    /// Replaces the identity file, preserving the current format and advertised URLs.
     pub(super) fn replace(&self, owner: &Owner) -> Result<(), Error> {
         let notes = self.lock();
         self.write(owner, &notes)
@@ -88,7 +86,7 @@ impl Noted {
             .map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 
-    /// A panic elsewhere is no reason to panic here: what is noted is set last.
+    /// Ignores poisoning: the state is assigned last, so it is always consistent.
     fn lock(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }

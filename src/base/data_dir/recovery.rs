@@ -1,8 +1,7 @@
-//! A member that is to become a cluster of its own.
+//! Persistent state of a forced recovery, which turns a member into a single-member cluster.
 //!
-//! The identity file, which is replaced as a whole, has the decision: a crash before it is written
-//! leaves the old cluster, and after that every start does the rest, however often, until it is
-//! done.
+//! The atomic write of the identity file is the commit point. A crash before it leaves the old
+//! cluster; after it, every start resumes the recovery until it completes.
 
 use std::path::PathBuf;
 
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{DataDir, Error, Ids, Owner, hex, read};
 use crate::proto::region::Recovery;
 
-/// What the cluster is to be. Names are on disk, so they never change.
+/// The cluster id and revision after recovery. Field names are on disk and must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Next {
     #[serde(with = "hex")]
@@ -21,13 +20,13 @@ pub(super) struct Next {
     revision: u64,
 }
 
-/// The id of a cluster, where there may be several.
+/// A cluster id from before a forced recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Former(#[serde(with = "hex")] u64);
 
-/// Whether the member of each of these directories was given up: another of them has gone on as a
-/// cluster of its own since, and this one is of the old cluster or empty. Only looks.
+/// Returns, for each directory, whether its member was abandoned: another of `dirs` has been
+/// force-recovered, and this one is empty or belongs to the old cluster. Read-only.
 pub fn given_up(dirs: &[PathBuf]) -> Vec<bool> {
     let owners: Vec<Option<Owner>> = dirs.iter().map(|dir| read(dir).ok().flatten()).collect();
     let left: Vec<u64> = owners.iter().flatten().flat_map(Owner::left).collect();
@@ -39,7 +38,7 @@ pub fn given_up(dirs: &[PathBuf]) -> Vec<bool> {
 }
 
 impl Owner {
-    /// The clusters that the member has left behind.
+    /// Returns the ids of the clusters that the member has left.
     fn left(&self) -> Vec<u64> {
         let current = self.member.filter(|_| self.recovering.is_some()).map(|ids| ids.cluster_id);
         self.formerly.iter().map(|former| former.0).chain(current).collect()
@@ -47,14 +46,14 @@ impl Owner {
 }
 
 impl DataDir {
-    /// Decides, durably, that the member is a cluster of its own from the next start on.
+    /// Durably commits to a forced recovery, which takes effect at the next start.
     pub fn begin_recovery(&self, recovery: Recovery) -> Result<(), Error> {
         let Recovery { cluster_id, revision } = recovery;
         let recovering = Some(Next { cluster_id, revision: revision.cast_unsigned() });
         self.noted.replace(&Owner { recovering, ..self.owner.clone() })
     }
 
-    /// What this start has to make of the member's cluster; [`DataDir::identity`] says so already.
+    /// Returns the pending recovery, if any. [`DataDir::identity`] already reflects it.
     pub fn recovery(&self) -> Option<Recovery> {
         self.owner.recovering.map(|Next { cluster_id, revision }| Recovery {
             cluster_id,
@@ -62,7 +61,7 @@ impl DataDir {
         })
     }
 
-    /// Notes that it is done: the log has it.
+    /// Marks the recovery as complete, once it is in the Raft log.
     pub fn finish_recovery(&mut self) -> Result<(), Error> {
         let Some(Next { cluster_id, .. }) = self.owner.recovering else { return Ok(()) };
         let member = self.owner.member.map(|ids| Ids { cluster_id, ..ids });
@@ -97,7 +96,7 @@ mod tests {
         let recovery = Recovery { cluster_id: u64::MAX, revision: i64::MAX };
         dir.begin_recovery(recovery).unwrap();
         drop(dir);
-        // As often as it is interrupted.
+        // The recovery stays pending across restarts.
         for _ in 0..2 {
             let mut dir = open();
             assert_eq!(
@@ -123,11 +122,11 @@ mod tests {
         (0..3).for_each(|at| bind(at, 5));
         assert_eq!(given_up(&dirs), [false; 4]);
         open(0).begin_recovery(Recovery { cluster_id: 6, revision: 1 }).unwrap();
-        // The last one's disk is lost, too.
+        // m4 has lost its disk and also counts as abandoned.
         assert_eq!(given_up(&dirs), [false, true, true, true]);
         open(0).finish_recovery().unwrap();
         assert_eq!(given_up(&dirs), [false, true, true, true]);
-        // A member that has joined since belongs to it, until it goes on alone as well.
+        // m4 joins the new cluster, and is later force-recovered itself.
         bind(3, 6);
         assert_eq!(given_up(&dirs), [false, true, true, false]);
         open(3).begin_recovery(Recovery { cluster_id: 7, revision: 2 }).unwrap();

@@ -1,4 +1,4 @@
-//! A data directory that is being filled: no member starts from it before it is complete.
+//! Restoring into a data directory. No member can start from it until the restore completes.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -10,27 +10,27 @@ use std::{
 use super::{Error, IDENTITY_FILE, Ids, Owner, WITH_KEYS, write};
 use crate::types::Identity;
 
-/// Exists from before the first change until after the last one.
+/// Marker file, created before the first change and removed after the last.
 const MARKER: &str = "restoring";
 
-/// What a new file system has at its root. It belongs to root and to fsck, and is left alone.
+/// Present at the root of a new file system. Owned by root and fsck, and never modified.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
-/// A data directory that is being filled. Dropped before [`Restoring::finish`], it leaves nothing
-/// behind; interrupted, it leaves a directory that members refuse, and the next restore clears.
+/// A restore in progress. Dropping it before [`RestoreDir::finish`] removes its files. After a
+/// crash, members reject the directory and the next restore clears it.
 #[derive(Debug)]
 pub struct Restoring {
     path: PathBuf,
-    /// Whether the directory was made here.
+    /// True if this restore created the directory.
     made: bool,
     finished: bool,
     owner: Owner,
-    /// Locked while this process lives.
+    /// Locked while the restore runs.
     _marker: File,
 }
 
 impl Restoring {
-    /// Makes a directory for a member. It may exist already if it is empty, or a new volume.
+    /// Creates a member's data directory. An existing directory must be empty or a new volume.
     pub fn begin(path: &Path, token: &str, identity: Identity) -> Result<Restoring, Error> {
         let at = |error| Error::Io { path: path.to_owned(), error };
         clear_interrupted(path);
@@ -42,7 +42,7 @@ impl Restoring {
         };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at)?;
         let _marker = File::create_new(path.join(MARKER)).map_err(at)?;
-        // Where locks don't work, nobody else gets one either.
+        // If locking is unsupported, no other process can take the lock either.
         let _ = _marker.try_lock();
         let member = Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 };
         let owner = Owner {
@@ -58,30 +58,30 @@ impl Restoring {
         let restoring = Restoring { path: path.to_owned(), made, finished: false, owner, _marker };
         File::open(path).and_then(|dir| dir.sync_all()).map_err(at)?;
         write(path, &restoring.owner).map_err(at)?;
-        // A directory that was there already may be open to others.
+        // A pre-existing directory may be accessible to other users.
         DirBuilder::new().mode(0o700).create(restoring.state()).map_err(at)?;
         Ok(restoring)
     }
 
-    /// Whether a directory holds `lost+found` and nothing else.
+    /// Returns true if `path` contains only `lost+found`.
     pub fn is_new_volume(path: &Path) -> bool {
         let is_only = |entries: fs::ReadDir| entries.count() == 1;
         path.join(LOST_AND_FOUND).is_dir() && fs::read_dir(path).is_ok_and(is_only)
     }
 
-    /// Where the state goes.
+    /// Returns the RocksDB directory.
     pub fn state(&self) -> PathBuf {
         self.path.join("state")
     }
 
-    /// Replaces the ids that it was begun with.
+    /// Replaces the identity passed to [`RestoreDir::begin`].
     pub fn bind(&mut self, identity: Identity) -> Result<(), Error> {
         self.owner.member =
             Some(Ids { cluster_id: identity.cluster.0, member_id: identity.member.0 });
         write(&self.path, &self.owner).map_err(|error| Error::Io { path: self.path.clone(), error })
     }
 
-    /// Makes it a directory like any other. Whatever was written to it must be durable.
+    /// Marks the restore as complete. The caller must have synced all restored data.
     pub fn finish(mut self) -> Result<(), Error> {
         let at = |error| Error::Io { path: self.path.clone(), error };
         fs::remove_file(self.path.join(MARKER)).map_err(at)?;
@@ -99,7 +99,7 @@ impl Drop for Restoring {
     }
 }
 
-/// Removes what a restore has left whose process is gone.
+/// Removes the leftovers of a restore whose process has exited.
 fn clear_interrupted(path: &Path) {
     if let Ok(marker) = File::options().write(true).open(path.join(MARKER))
         && marker.try_lock().is_ok()
@@ -110,7 +110,7 @@ fn clear_interrupted(path: &Path) {
     }
 }
 
-/// Whether all of an unfinished restore is gone. Otherwise the marker stays, since it goes last.
+/// Removes an unfinished restore and returns true on success. On failure the marker remains.
 fn clear(path: &Path) -> bool {
     let all = [fs::remove_dir_all(path.join("state")), fs::remove_file(path.join(IDENTITY_FILE))];
     let is_gone = |gone: &io::Result<()>| match gone {

@@ -1,4 +1,4 @@
-//! Which member a directory belongs to, and what is refused.
+//! Tests of data directory identity and validation.
 
 use std::{collections::BTreeMap, os::unix::fs::PermissionsExt};
 
@@ -13,7 +13,7 @@ fn identity(cluster: u64, member: u64) -> Identity {
     Identity { cluster: ClusterId(cluster), member: MemberId(member) }
 }
 
-/// Every path below the directory with its content.
+/// Returns every path under `path` with its contents.
 fn tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(path).unwrap() {
@@ -29,7 +29,7 @@ fn tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Refused with these words (`DIR` stands for the directory), and nothing touched.
+/// Asserts that opening fails with `message` (`DIR` stands for `path`) and modifies nothing.
 #[track_caller]
 fn refuses(path: &Path, token: Token<'_>, message: &str) {
     let before = tree(path);
@@ -84,8 +84,8 @@ fn data_of_etcd_is_refused_with_the_command_that_imports_it() {
         refuses(
             folder.path(),
             DEFAULT,
-            "--data-dir DIR holds data of etcd; import it with `orrery snapshot restore` into \
-             a new directory, or go on here with --adopt-etcd-data",
+            "--data-dir DIR contains etcd data; import it with `orrery snapshot restore` into a \
+             new directory, or convert it with --adopt-etcd-data",
         );
     }
 }
@@ -125,14 +125,14 @@ fn a_witness_stays_one_and_older_programs_leave_its_directory_alone() {
         dir.hold(role).unwrap();
         formats.push(format());
     }
-    assert_eq!(formats, [1, 2, 1, 2], "it is free until it has a member");
+    assert_eq!(formats, [1, 2, 1, 2], "role may change until the directory is bound");
     dir.bind(identity(1, 7)).unwrap();
     drop(dir);
     let mut dir = DataDir::open(folder.path(), DEFAULT).unwrap();
     dir.hold(Role::Witness).unwrap();
     let error = dir.hold(Role::Voter).unwrap_err().to_string();
-    let words = " belongs to a witness, and stays so; remove the member from the cluster and \
-                 add it again, with a new --data-dir";
+    let words = " belongs to a witness and cannot change role; remove the member from the \
+         cluster and add it again, with a new --data-dir";
     assert!(error.starts_with("--role=voter: --data-dir ") && error.ends_with(words), "{error}");
 }
 
@@ -145,9 +145,9 @@ fn a_newer_format_that_was_noted_stays_whatever_else_is_written() {
     assert_eq!((noted.format(), format()), (Format::FIRST, 1));
     dir.bind(identity(5, 7)).unwrap();
     noted.note(Format::FIRST).unwrap();
-    assert_eq!(format(), 1, "older programs open it as before");
+    assert_eq!(format(), 1, "older releases must still open it");
     dir.begin_recovery(Recovery { cluster_id: 6, revision: 1 }).unwrap();
-    // This program could not open it any more either, so the file is read as it stands.
+    // This release cannot open the newer format either, so read the raw file.
     let newer = Format(Format::NEWEST.0 + 1);
     noted.note(newer).unwrap();
     let text = std::fs::read_to_string(folder.path().join(IDENTITY_FILE)).unwrap();

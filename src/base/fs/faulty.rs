@@ -1,10 +1,9 @@
-//! A file system in memory that fails on request and loses what was not synced.
+//! An in-memory file system with fault injection and simulated power loss.
 //!
-//! It is meaner than a real one: after [`FaultyFiles::lose_power`] each sector of each file has any
-//! of the contents that it had since the last successful sync, independently of all others, and
-//! each change of a name that was not synced has happened or not. After a failed sync the unsynced
-//! bytes read as written but no later sync makes them durable, until they are written again.
-//! Everything follows from the seed and the order of the calls.
+//! It is harsher than a real one. After [`FaultyFs::lose_power`], each sector independently holds
+//! any content it had since the last successful sync, and each unsynced directory operation may be
+//! lost. After a failed sync, unsynced bytes remain readable, but no later sync makes them durable
+//! unless they are rewritten. Behaviour is deterministic given the seed and the call order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,23 +16,23 @@ use nix::errno::Errno;
 
 use crate::log::{File, Files};
 
-/// What a disk writes wholly or not at all.
+/// The unit of atomic disk writes.
 const SECTOR_BYTES: usize = 512;
 
-/// How an operation fails. All but [`Fault::Power`] strike once.
+/// A fault to inject. All but [`Fault::PowerLoss`] affect a single operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// EIO, and nothing has been done.
+    /// Fails with EIO and has no effect.
     Io,
-    /// ENOSPC, and nothing has been done.
+    /// Fails with ENOSPC and has no effect.
     NoSpace,
-    /// EIO, and some sectors of the write have been written.
+    /// Fails with EIO after writing a random subset of the sectors.
     Torn,
-    /// As torn, and every operation after it fails until [`FaultyFiles::lose_power`].
+    /// Like `Torn`, and all later operations fail until [`FaultyFs::lose_power`].
     Power,
 }
 
-/// Files in memory. Clones are the same file system.
+/// A handle to an in-memory file system. Clones refer to the same files.
 #[derive(Clone)]
 pub struct FaultyFiles(Arc<Mutex<Disk>>);
 
@@ -42,31 +41,31 @@ struct Disk {
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     names: BTreeMap<PathBuf, u64>,
-    /// As they are on disk.
+    /// The directory entries that have been synced.
     durable_names: BTreeMap<PathBuf, u64>,
     pending_names: Vec<(PathBuf, NameChange)>,
-    /// Operations that change something, so far.
+    /// Number of mutating operations so far.
     operations: u64,
     fault: Option<(u64, Fault)>,
-    /// Whether the operation that has just failed is to be done in part.
+    /// True if the operation that just failed must be partially applied.
     torn: bool,
     powered: bool,
     limit: Option<u64>,
-    /// Losses of power so far: handles from before one are dead.
+    /// Number of power losses so far. Handles from an earlier boot are invalid.
     boots: u64,
 }
 
 #[derive(Default, Clone)]
 struct Inode {
     content: Vec<u8>,
-    /// Open ones, since the last loss of power.
+    /// Number of open handles in the current boot.
     handles: u32,
     durable_size: usize,
-    /// Sectors that differ from the disk, as they are there.
+    /// The durable contents of each dirty sector.
     originals: BTreeMap<usize, Vec<u8>>,
-    /// Unsynced writes in their order.
+    /// Unsynced writes, oldest first.
     writes: Vec<(usize, Vec<u8>)>,
-    /// Sectors that a failed sync has left clean in memory and wrong on disk.
+    /// Sectors that a failed sync left clean in the page cache but stale on disk.
     stuck: BTreeSet<usize>,
 }
 
@@ -101,33 +100,33 @@ impl FaultyFiles {
         })))
     }
 
-    /// Operations so far that change something: all but reading, listing and opening.
+    /// Returns the number of mutating operations so far. Reads, listings and opens are not counted.
     pub fn operations(&self) -> u64 {
         self.disk().operations
     }
 
-    /// Makes an operation fail: 0 is the next one that changes something.
+    /// Injects `fault` after this many more mutating operations; 0 fails the next one.
     pub fn fail_after(&self, operations: u64, fault: Fault) {
         let mut disk = self.disk();
         disk.fault = Some((disk.operations + operations, fault));
     }
 
-    /// Cancels the fault that [`Self::fail_after`] has set, if it has not struck yet.
+    /// Cancels a pending fault set by [`Self::fail_after`].
     pub fn fail_no_more(&self) {
         self.disk().fault = None;
     }
 
-    /// Whether no [`Fault::Power`] has struck since the last start.
+    /// Returns false if a [`Fault::PowerLoss`] has occurred in the current boot.
     pub fn has_power(&self) -> bool {
         self.disk().powered
     }
 
-    /// Bytes that all files together may have; what would need more fails with ENOSPC.
+    /// Limits the total size of all files. Growth beyond it fails with ENOSPC.
     pub fn set_limit(&self, bytes: Option<u64>) {
         self.disk().limit = bytes;
     }
 
-    /// Loses what was not synced, or parts of it, and starts again: handles from before fail.
+    /// Simulates power loss and a reboot: randomly drops unsynced data and invalidates all handles.
     pub fn lose_power(&self) {
         let disk = &mut *self.disk();
         disk.boots += 1;
@@ -145,13 +144,13 @@ impl FaultyFiles {
         disk.collect_garbage();
     }
 
-    /// What a file reads as.
+    /// Returns a file's current contents, including unsynced writes.
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let disk = self.disk();
         disk.names.get(path).map(|inode| disk.inodes[inode].content.clone())
     }
 
-    /// Durably puts a file there, in place of any other.
+    /// Durably creates or replaces a file.
     pub fn set_content(&self, path: &Path, content: Vec<u8>) {
         let mut disk = self.disk();
         let inode = disk.next_inode;
@@ -162,7 +161,7 @@ impl FaultyFiles {
         disk.durable_names.insert(path.to_owned(), inode);
     }
 
-    /// An independent copy, with the same unsynced state and the same randomness.
+    /// Returns an independent copy with the same unsynced data and RNG state.
     pub fn copy(&self) -> FaultyFiles {
         let disk = self.disk();
         let mut inodes = disk.inodes.clone();
@@ -177,7 +176,7 @@ impl FaultyFiles {
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.0.lock().expect("nothing panics while holding the lock")
+        self.0.lock().expect("lock poisoned")
     }
 
     fn handle(&self, disk: &mut Disk, number: u64) -> Arc<dyn File> {
@@ -191,7 +190,7 @@ impl FaultyFiles {
 
 impl Files for FaultyFiles {
     fn create_dir(&self, _: &Path) -> io::Result<()> {
-        // Directories exist without being made.
+        // Directories are implicit.
         self.disk().check_power()
     }
 
@@ -349,7 +348,7 @@ impl Disk {
         if self.powered { Ok(()) } else { Err(Errno::EIO.into()) }
     }
 
-    /// Counts an operation and says whether it works.
+    /// Counts a mutating operation, and fails it if a fault is due.
     fn operate(&mut self) -> io::Result<()> {
         self.torn = false;
         self.check_power()?;
@@ -361,7 +360,7 @@ impl Disk {
         Err(if fault == Fault::NoSpace { Errno::ENOSPC } else { Errno::EIO }.into())
     }
 
-    /// Whether the files would fit if they had this much more.
+    /// Fails with ENOSPC if `extra` more bytes would exceed the limit.
     fn check_space(&self, more: usize) -> io::Result<()> {
         let sizes = self.names.values().filter_map(|inode| self.inodes.get(inode));
         let used: usize = sizes.map(|inode| inode.content.len()).sum();
@@ -411,7 +410,7 @@ impl Inode {
         self.writes.push((offset, bytes.to_vec()));
     }
 
-    /// Some sectors of a write, each as a write of its own.
+    /// Writes a random subset of the sectors, each as a separate write.
     fn write_torn(&mut self, bytes: &[u8], offset: usize, random: &mut u64) {
         let end = offset + bytes.len();
         for sector in offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES) {
@@ -452,7 +451,7 @@ impl Inode {
         if next_random(random).is_multiple_of(2) {
             self.content.resize(self.durable_size, 0);
         }
-        // All lost, all kept, or each sector as it comes.
+        // Lose all writes, keep all writes, or decide per sector.
         let mood = next_random(random) % 4;
         for (sector, original) in std::mem::take(&mut self.originals) {
             let range = sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES;
@@ -485,7 +484,7 @@ impl Inode {
     }
 }
 
-/// The next number of the splitmix64 sequence.
+/// Returns the next number of the splitmix64 sequence.
 fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut mixed = *state;

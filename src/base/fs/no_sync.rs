@@ -1,11 +1,11 @@
-//! Files that are never synced: `--unsafe-no-fsync`.
+//! A file system wrapper that implements `--unsafe-no-fsync`.
 
 use std::{io, path::Path, sync::Arc};
 
 use crate::log::{File, Files};
 
-/// Files that are written and not made durable: there is no telling what a crash of the machine
-/// leaves of them, or in which order. A crash of the process alone loses nothing.
+/// Skips file and directory syncs. A machine crash can lose or reorder any writes; a process crash
+/// alone loses nothing.
 pub struct UnsyncedFiles<F>(pub F);
 
 struct Unsynced(Arc<dyn File>);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use crate::log::FaultyFiles;
 
-    /// What a file that was written and synced holds after this happened.
+    /// Writes and syncs a file, runs `crash`, and returns the file's contents.
     fn left(unsynced: bool, happen: impl Fn(&FaultyFiles)) -> Option<Vec<u8>> {
         let (disk, path) = (FaultyFiles::new(7), Path::new("/log/file"));
         let files: Box<dyn Files> = match unsynced {

@@ -1,4 +1,4 @@
-//! Values of all sorts. Real objects of Kubernetes are shown in `tests/interop/past_test.go`.
+//! Value rendering tests. Real Kubernetes objects are covered by `tests/interop/past_test.go`.
 
 use proptest::prelude::*;
 

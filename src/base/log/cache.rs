@@ -1,23 +1,23 @@
-//! The newest entries in memory.
+//! In-memory cache of the most recent log entries.
 
 use std::{collections::VecDeque, ops::Range};
 
 use super::Entry;
 
-/// What an entry costs besides its payload, so that entries without one are bounded as well.
+/// Fixed cost per entry, so that entries with empty payloads are bounded too.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Held>();
 
-/// The newest entries: as many as fit, and always those that are not durable yet.
+/// A size-bounded cache of the log's tail. Entries that are not yet durable are never evicted.
 ///
-/// Appends are numbered in the order in which they are written. An entry may go once its append is
-/// durable: its index alone would not tell, as entries are replaced.
+/// Durability is tracked by append sequence number rather than by log index, because a later append
+/// can replace the entry at an index.
 pub(super) struct Cache {
     held: VecDeque<Held>,
-    /// Index of the oldest entry held; of the next one when none is.
+    /// Index of the oldest cached entry, or of the next entry if the cache is empty.
     first: u64,
     bytes: usize,
     bytes_max: usize,
-    /// Number of the newest durable append.
+    /// Sequence number of the last durable append.
     durable: u64,
 }
 
@@ -27,12 +27,12 @@ struct Held {
 }
 
 impl Cache {
-    /// Empty; the next entry is expected at `next`.
+    /// Creates an empty cache whose first entry will have index `next`.
     pub(super) fn new(next: u64, bytes_max: usize) -> Cache {
         Cache { held: VecDeque::new(), first: next, bytes: 0, bytes_max, durable: 0 }
     }
 
-    /// Index of the oldest entry that is here; older ones are in the files only.
+    /// Returns the index of the oldest cached entry. Older entries are only on disk.
     pub(super) fn first(&self) -> u64 {
         self.first
     }
@@ -51,7 +51,7 @@ impl Cache {
         self.shrink();
     }
 
-    /// Forgets the entries from `index` on, which is where the next one is expected.
+    /// Removes the entries from `index` on. The next entry is expected at `index`.
     pub(super) fn cut(&mut self, index: u64) {
         self.first = self.first.min(index);
         while self.first + self.held.len() as u64 > index
@@ -61,7 +61,7 @@ impl Cache {
         }
     }
 
-    /// Forgets the entries before `index`.
+    /// Removes the entries before `index`.
     pub(super) fn drop_before(&mut self, index: u64) {
         while self.first < index && self.drop_oldest() {}
         self.first = self.first.max(index);
@@ -72,7 +72,7 @@ impl Cache {
         self.shrink();
     }
 
-    /// The entries of a range that starts here.
+    /// Returns the entries in `range`, which must not start before [`Self::first`].
     pub(super) fn range(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
         let skip = range.start.saturating_sub(self.first) as usize;
         let count = range.end.saturating_sub(range.start) as usize;

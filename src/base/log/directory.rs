@@ -1,4 +1,4 @@
-//! The directory of a log: its segments by name, and spare files to make segments from.
+//! The log directory: creates, recycles and removes segment files, and preallocates spares.
 
 use std::{collections::VecDeque, io, path::PathBuf, sync::Arc};
 
@@ -8,11 +8,11 @@ use super::{
     segment::{self, Active, End, HEADER_BYTES, Header, Segment},
 };
 
-/// Spare files made ahead. With one, a segment can be started on a full disk, which leaves the time
-/// to raise an alarm, and without waiting for the file system to allocate.
+/// Minimum number of preallocated spare files. A spare lets a new segment start without waiting for
+/// allocation, and on a full disk, which leaves time to raise an alarm.
 const SPARES_MIN: usize = 1;
 
-/// Most purged segments kept for reuse; others are removed.
+/// Maximum number of spare files. Further purged segments are deleted instead of recycled.
 const SPARES_MAX: usize = 2;
 
 const SPARE_PREFIX: &str = "spare-";
@@ -23,14 +23,14 @@ pub struct Folder {
     dir: PathBuf,
     segment_bytes: u64,
     spares: VecDeque<Spare>,
-    /// Number that no spare file's name has yet.
+    /// The next unused spare file number.
     next_spare: u64,
 }
 
 struct Spare {
     path: PathBuf,
     file: Arc<dyn File>,
-    /// All blocks have been written before.
+    /// True if the file was a segment before, so all its blocks have been written.
     written: bool,
 }
 
@@ -50,7 +50,7 @@ impl Folder {
         self.dir.clone()
     }
 
-    /// Sequence numbers of the segments that are there, ascending. Takes note of the spare files.
+    /// Returns the segment sequence numbers in ascending order, and registers existing spares.
     pub fn scan(&mut self) -> io::Result<Vec<u64>> {
         let names = self.files.list(&self.dir)?;
         let mut sequences: Vec<_> = names.iter().filter_map(|n| segment::sequence_of(n)).collect();
@@ -73,14 +73,14 @@ impl Folder {
         Ok(Segment { sequence, path, file })
     }
 
-    /// Makes the names in the directory durable.
+    /// Syncs the directory entries.
     pub fn sync(&self) -> io::Result<()> {
         self.files.sync_dir(&self.dir)
     }
 
-    /// Makes a spare file the next segment, with room for a record of this size.
+    /// Turns a spare file into the next segment, large enough for a record of `record_bytes`.
     ///
-    /// It is durable under its name, with its header, before anything else is written to it.
+    /// The header and the file name are durable before any record is written.
     pub fn activate(
         &mut self,
         sequence: u64,
@@ -111,8 +111,8 @@ impl Folder {
         Ok(Active { segment, header, tail: start, durable: start, zeroed, usual: 0 })
     }
 
-    /// Removes from the log segments whose entries have all been durably purged. A file that is
-    /// still being read is not used again.
+    /// Recycles or deletes segments whose entries are all durably purged. A file that still has
+    /// readers is never recycled.
     pub fn retire(&mut self, segments: Vec<Arc<Segment>>) -> io::Result<()> {
         if segments.is_empty() {
             return Ok(());
@@ -123,7 +123,7 @@ impl Folder {
                 Ok(segment) if reusable && segment.file.size()? == self.segment_bytes => {
                     let path = self.next_spare_path();
                     self.files.rename(&segment.path, &path)?;
-                    // Written ones first: the zeros of the others need not be written then.
+                    // Use recycled files first, since they need no zero-filling.
                     let spare = Spare { path, file: segment.file, written: true };
                     self.spares.push_front(spare);
                 }
@@ -131,11 +131,11 @@ impl Folder {
                 Err(shared) => self.files.remove(&shared.path)?,
             }
         }
-        // Without this a crash could show a file that has a new header under its old name.
+        // Otherwise a crash could leave a recycled file with a new header under its old name.
         self.sync()
     }
 
-    /// Removes the segments that a crash brought back after they were retired.
+    /// Deletes retired segments that reappeared after a crash.
     pub fn remove(&self, sequences: &[u64]) -> io::Result<()> {
         for sequence in sequences {
             self.files.remove(&self.dir.join(segment::file_name(*sequence)))?;
@@ -143,8 +143,8 @@ impl Folder {
         Ok(())
     }
 
-    /// Makes sure that there is a spare file, and not too many. A full disk is no error here: the
-    /// spare is tried again after the next segment.
+    /// Brings the number of spare files within bounds. A full disk is not an error; allocation is
+    /// retried after the next segment is started.
     pub fn keep_spares(&mut self) -> io::Result<()> {
         while self.spares.len() > SPARES_MAX
             && let Some(spare) = self.spares.pop_back()
@@ -165,8 +165,7 @@ impl Folder {
         let path = self.next_spare_path();
         let file = self.files.create(&path)?;
         if let Err(error) = file.allocate(self.segment_bytes) {
-            // What was allocated would be missing elsewhere; if it can't be removed, the next
-            // start will find it.
+            // Release the partial allocation. If that fails, the next start picks the file up.
             let _ = self.files.remove(&path);
             return Err(error);
         }

@@ -1,41 +1,41 @@
-//! Where the entries are in the files: one line of index per record of entries.
+//! Index from log entries to their location on disk, with one extent per entry record.
 
 use std::collections::VecDeque;
 
 use super::record::RECORD_HEADER_BYTES;
 
-/// A record of entries in a segment.
+/// The location of one entry record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     /// Index of the first entry.
     pub first: u64,
-    /// Entries that still count: those after them may have been replaced since.
+    /// Number of live entries. Later entries in the record have been truncated or replaced.
     pub count: u32,
-    /// The checksum that the record continues.
+    /// The preceding checksum, which seeds this record's.
     pub chain: u32,
     pub sequence: u64,
     pub offset: u64,
-    /// Of the whole record in bytes.
+    /// Size of the whole record in bytes.
     pub size: u32,
 }
 
-/// Records of entries in the order of their indexes, which is the order of the files as well.
+/// Extents in log index order, which is also their order on disk.
 #[derive(Default)]
 pub struct Extents {
     records: VecDeque<Extent>,
-    /// Size of all these records.
+    /// Total size of the indexed records.
     pub bytes: u64,
 }
 
 impl Extent {
-    /// Index after the last entry.
+    /// Returns the index after the last live entry.
     pub fn end(&self) -> u64 {
         self.first.saturating_add(self.count.into())
     }
 }
 
 impl Extents {
-    /// Adds the newest record; its entries replace those that have the same indexes or follow.
+    /// Appends an extent, replacing any entries from its first index on.
     pub fn push(&mut self, extent: Extent) {
         debug_assert!(extent.size as usize > RECORD_HEADER_BYTES);
         self.cut(extent.first);
@@ -43,7 +43,7 @@ impl Extents {
         self.records.push_back(extent);
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entries from `index` on.
     pub fn cut(&mut self, index: u64) {
         while let Some(newest) = self.records.back_mut()
             && newest.end() > index
@@ -57,7 +57,7 @@ impl Extents {
         }
     }
 
-    /// Forgets the records that hold nothing from `index` on.
+    /// Removes the extents that lie entirely before `index`.
     pub fn drop_before(&mut self, index: u64) {
         while let Some(oldest) = self.records.front()
             && oldest.end() <= index
@@ -67,8 +67,8 @@ impl Extents {
         }
     }
 
-    /// Index of the newest entry that must go, so that no more than `bytes_max` stay; `None` when
-    /// no more are there.
+    /// Returns the index to purge up to so that at most `bytes_max` remain, or `None` if the log
+    /// already fits.
     pub fn excess(&self, bytes_max: u64) -> Option<u64> {
         let mut left = self.bytes;
         let too_many = self.records.iter().take_while(|extent| {
@@ -79,7 +79,7 @@ impl Extents {
         too_many.last().map(|extent| extent.end().saturating_sub(1))
     }
 
-    /// Size of the records that hold entries after `index`.
+    /// Returns the size of the records that hold entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let after = self.records.iter().rev().take_while(|extent| extent.end() - 1 > index);
         after.map(|extent| u64::from(extent.size)).sum()
@@ -91,7 +91,7 @@ impl Extents {
         (index < found.end()).then_some(*found)
     }
 
-    /// The segment that holds the oldest entry.
+    /// Returns the sequence number of the segment with the oldest entry.
     pub fn oldest_sequence(&self) -> Option<u64> {
         self.records.front().map(|extent| extent.sequence)
     }

@@ -1,6 +1,6 @@
-//! A log without its entries: the rules for what may be appended and what dropping leaves.
+//! Log metadata, and the rules by which appends, truncations and purges change it.
 //!
-//! Callers, writer and recovery go by the same rules, each at its own time.
+//! The log handle, the writer and recovery each apply these rules to their own copy.
 
 use super::{Entry, State, record::ENTRY_BYTES_MAX};
 use crate::types::LogId;
@@ -8,30 +8,30 @@ use crate::types::LogId;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outline {
     pub state: State,
-    /// Index of the oldest entry; without meaning when there is none.
+    /// Index of the first entry. Meaningless if the log is empty.
     pub first: u64,
 }
 
 impl Outline {
-    /// Index after the newest entry.
+    /// Returns the index after the last entry.
     pub fn next_index(&self) -> u64 {
         after(self.state.last)
     }
 
-    /// Whether `entries` are consecutive and continue or replace what is there. A log that holds
-    /// nothing and has purged nothing may start anywhere.
+    /// Returns true if `entries` are consecutive and extend the log or replace its tail. An empty
+    /// log that was never purged may start at any index.
     pub fn accepts(&self, entries: &[Entry]) -> bool {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return true };
         let continues = (self.lowest()..=self.next_index()).contains(&first.id.index);
         let follows = |a: &Entry, b: &Entry| a.id.index.checked_add(1) == Some(b.id.index);
         (continues || self.state.last.is_none())
             && entries.is_sorted_by(follows)
-            // There is always a next index.
+            // The next index must not overflow.
             && last.id.index < u64::MAX
             && entries.iter().all(|entry| entry.payload.len() <= ENTRY_BYTES_MAX)
     }
 
-    /// `false` if nothing is replaced.
+    /// Records an append. Returns true if it replaced existing entries.
     pub fn append(&mut self, entries: &[Entry]) -> bool {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return false };
         let replaced = first.id.index < self.next_index();
@@ -42,7 +42,7 @@ impl Outline {
         replaced
     }
 
-    /// `false` if there is nothing after `last`.
+    /// Records a truncation. Returns false if there are no entries after `last`.
     pub fn truncate_after(&mut self, last: Option<LogId>) -> bool {
         let dropped = after(last) < self.next_index();
         if dropped {
@@ -52,7 +52,7 @@ impl Outline {
         dropped
     }
 
-    /// `false` if that much has been purged before.
+    /// Records a purge. Returns false if `upto` was already purged.
     pub fn purge(&mut self, upto: LogId) -> bool {
         let dropped = self.state.purged.is_none_or(|purged| purged.index < upto.index);
         if dropped {
@@ -65,13 +65,13 @@ impl Outline {
         dropped
     }
 
-    /// Lowest index that an append may replace.
+    /// Returns the lowest index that an append may start at.
     fn lowest(&self) -> u64 {
         if self.state.last == self.state.purged { self.next_index() } else { self.first }
     }
 }
 
-/// Index after this entry; the first of all for `None`.
+/// Returns the index after `id`, or 0 for `None`.
 pub(super) fn after(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index.saturating_add(1))
 }

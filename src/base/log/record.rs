@@ -1,13 +1,13 @@
-//! Records: what the log writes, as bytes. Pure functions that accept any input.
+//! Log record encoding. All functions are pure and accept arbitrary input.
 //!
-//! A record, all numbers little-endian, padded with zeros to a multiple of 8 bytes:
+//! A record is little-endian and zero-padded to a multiple of 8 bytes:
 //!
-//! | bytes | |
+//! | bytes | field |
 //! | --- | --- |
-//! | 0..4 | length of the payload, without padding |
-//! | 4..8 | CRC32C of all other bytes, padding too, continued from the record before |
+//! | 0..4 | payload length, excluding padding |
+//! | 4..8 | CRC32C of all other bytes including padding, seeded with the previous record's |
 //! | 8..12 | Raft group |
-//! | 12 | kind |
+//! | 12 | record type |
 //! | 13..16 | zero |
 //! | 16.. | payload |
 
@@ -17,24 +17,24 @@ use crc32c::{crc32c, crc32c_append};
 use super::{Entry, EntryKind};
 use crate::types::{LogId, Vote};
 
-/// Bytes before the payload.
+/// Size of the header that precedes the payload.
 pub const RECORD_HEADER_BYTES: usize = 16;
 
-/// Where records start. A search for marks needs to look at these offsets only.
+/// Record alignment. A scan for sync marks only needs to check aligned offsets.
 pub const ALIGNMENT: usize = 8;
 
-/// Size of a mark with its record header.
+/// Size of a sync mark, including its record header.
 pub const MARK_BYTES: usize = RECORD_HEADER_BYTES + MARK_PAYLOAD_BYTES;
 
-/// Largest payload of an entry; keeps every length within 32 bits with room to spare.
+/// Maximum entry payload size. Keeps every length well within 32 bits.
 pub const ENTRY_BYTES_MAX: usize = 1 << 29;
 
 const MARK_PAYLOAD_BYTES: usize = 32;
 
-/// Term, node, index, kind and length before the payload of an entry.
+/// Size of an entry's term, node, index, kind and length fields.
 const ENTRY_HEADER_BYTES: usize = 29;
 
-/// Longer lists of entries are split over several records: to read one entry, its record is read.
+/// Larger appends are split across records, because reading an entry reads its whole record.
 const ENTRIES_PAYLOAD_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,36 +47,37 @@ pub enum Record {
     Mark(Mark),
 }
 
-/// Says how far a segment is durable. Verifies without the chain, at one place in one segment.
+/// Records a segment's durable offset. Verifiable without the checksum chain, and valid only at one
+/// offset of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The segment's.
+    /// The segment's salt.
     pub salt: u64,
-    /// Of the mark's own record in the segment.
+    /// Offset of this mark's record in the segment.
     pub offset: u64,
     /// Everything before this offset was durable when the mark was written.
     pub durable: u64,
 }
 
-/// An intact record with what its header says.
+/// A record whose checksum is verified but whose payload is not yet decoded.
 #[derive(Clone, Debug)]
 pub struct Frame {
     pub group: u32,
     pub payload: Bytes,
-    /// Of the whole record.
+    /// Size of the whole record.
     pub size: usize,
-    /// What the next record continues.
+    /// This record's checksum, which seeds the next one.
     pub chain: u32,
     kind: u8,
 }
 
-/// The checksum is right and the content is not: a newer release, or our bug.
+/// A record with a valid checksum but invalid content, caused by a newer release or a bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
 #[derive(Clone, Copy)]
 enum Kind {
-    // Zero is not a kind, so zeros are not a record.
+    // 0 is reserved, so that zero-filled space never parses as a record.
     Entries = 1,
     Vote = 2,
     TruncateAfter = 3,
@@ -85,7 +86,7 @@ enum Kind {
     Mark = 6,
 }
 
-/// Appends a record; returns the chain that the next one continues.
+/// Appends a record to `buffer` and returns the updated checksum chain.
 pub fn encode(buffer: &mut Vec<u8>, chain: u32, group: u32, record: &Record) -> u32 {
     match record {
         Record::Entries(entries) => encode_entries(buffer, chain, group, entries),
@@ -112,7 +113,7 @@ pub fn encode(buffer: &mut Vec<u8>, chain: u32, group: u32, record: &Record) -> 
     }
 }
 
-/// As [`encode`] does it for [`Record::Entries`].
+/// Like [`encode`] for [`Record::Entries`], but borrows the entries.
 pub fn encode_entries(buffer: &mut Vec<u8>, chain: u32, group: u32, entries: &[Entry]) -> u32 {
     buffer.reserve(entries_size(entries));
     frame_up(buffer, chain, group, Kind::Entries, |buffer| {
@@ -128,14 +129,14 @@ pub fn encode_entries(buffer: &mut Vec<u8>, chain: u32, group: u32, entries: &[E
     })
 }
 
-/// Size of the record that holds these entries.
+/// Returns the encoded size of a record with `entries`.
 pub fn entries_size(entries: &[Entry]) -> usize {
     let payloads: usize =
         entries.iter().map(|entry| ENTRY_HEADER_BYTES + entry.payload.len()).sum();
     (RECORD_HEADER_BYTES + 4 + payloads).next_multiple_of(ALIGNMENT)
 }
 
-/// Cuts a list of entries into those that make one record each.
+/// Splits `entries` into one slice per record.
 pub fn split(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
@@ -150,13 +151,13 @@ pub fn split(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     })
 }
 
-/// Size that the record starting with these bytes claims to have; `None` if they are too few.
+/// Returns the unverified size from a record header, or `None` if `bytes` is too short.
 pub fn claimed_size(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(..RECORD_HEADER_BYTES)?.get_u32_le();
     (RECORD_HEADER_BYTES + length as usize).checked_next_multiple_of(ALIGNMENT)
 }
 
-/// The record that `bytes` start with, if it is intact and continues `chain`.
+/// Returns the record at the start of `bytes` if its checksum continues `chain`.
 pub fn frame(bytes: &Bytes, chain: u32) -> Option<Frame> {
     let size = claimed_size(bytes)?;
     let record = bytes.get(..size)?;
@@ -190,8 +191,8 @@ impl Frame {
     }
 }
 
-/// Marks of the segment with this salt, found without the chain. `start` is where `bytes` begin in
-/// the segment, a multiple of [`ALIGNMENT`].
+/// Scans `bytes` for sync marks with `salt`, without using the checksum chain. `start` is the
+/// segment offset of `bytes` and must be a multiple of [`ALIGNMENT`].
 pub fn marks(bytes: &[u8], start: u64, salt: u64) -> impl Iterator<Item = Mark> {
     let pattern = salt.to_le_bytes();
     let words = bytes.chunks_exact(ALIGNMENT).enumerate();
@@ -203,11 +204,11 @@ pub fn marks(bytes: &[u8], start: u64, salt: u64) -> impl Iterator<Item = Mark> 
     })
 }
 
-/// Entries of a record's payload, which they share.
+/// Decodes the entries of a record without copying their payloads.
 fn decode_entries(payload: &Bytes) -> Result<Vec<Entry>, Malformed> {
     let mut rest = payload.clone();
     let count = rest.try_get_u32_le()? as usize;
-    // Every entry takes at least its header, so a wrong count can't make us allocate much.
+    // Each entry needs at least a header, which bounds the allocation for a corrupt count.
     if count == 0 || count > rest.len() / ENTRY_HEADER_BYTES {
         return Err(Malformed);
     }
@@ -271,7 +272,7 @@ fn take_mark(payload: &[u8]) -> Option<Mark> {
     }
     let (salt, offset, durable) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le());
     let intact = rest.get_u32_le() == mark_checksum(&payload[..24]) && rest.get_u32_le() == 0;
-    // A mark can't know of bytes after itself.
+    // A mark cannot cover bytes that follow it.
     (intact && durable <= offset && offset < i64::MAX as u64).then_some(Mark {
         salt,
         offset,
@@ -279,13 +280,13 @@ fn take_mark(payload: &[u8]) -> Option<Mark> {
     })
 }
 
-/// Rotated, because bytes followed by their plain CRC32C leave the record's own CRC32C as it is,
-/// whatever the bytes are: a mark from an earlier use of the file would continue the chain.
+/// Returns the rotated CRC32C. Any bytes followed by their plain CRC32C have the same effect on the
+/// record's CRC32C, so without rotation a stale mark in a recycled file would continue the chain.
 fn mark_checksum(fields: &[u8]) -> u32 {
     crc32c(fields).rotate_right(15)
 }
 
-/// Writes header, payload and padding around what `put_payload` appends.
+/// Appends a record: header, the payload written by `put_payload`, and padding.
 fn frame_up(
     buffer: &mut Vec<u8>,
     chain: u32,
@@ -308,7 +309,7 @@ fn frame_up(
     chain
 }
 
-/// Checksum of a whole record, except the four bytes that hold it.
+/// Computes a record's checksum, skipping the 4-byte checksum field.
 fn checksum(record: &[u8], chain: u32) -> u32 {
     crc32c_append(crc32c_append(chain, &record[..4]), &record[8..])
 }
@@ -428,10 +429,10 @@ mod tests {
         encode(&mut buffer, 5, 0, &Record::Mark(mark));
         assert_eq!(buffer.len(), 64 + MARK_BYTES);
         assert_eq!(marks(&buffer, 512, 77).collect::<Vec<_>>(), [mark]);
-        assert_eq!(marks(&buffer, 520, 77).count(), 0, "elsewhere");
-        assert_eq!(marks(&buffer, 512, 78).count(), 0, "another segment's");
+        assert_eq!(marks(&buffer, 520, 77).count(), 0, "wrong offset");
+        assert_eq!(marks(&buffer, 512, 78).count(), 0, "wrong salt");
         buffer[64 + 40] ^= 1;
-        assert_eq!(marks(&buffer, 512, 77).count(), 0, "damaged");
+        assert_eq!(marks(&buffer, 512, 77).count(), 0, "corrupt");
     }
 
     #[test]

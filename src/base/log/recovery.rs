@@ -1,6 +1,53 @@
-//! Opening a log: what its files say, whether that can be trusted, and where writing goes on.
+//! Crash recovery for the Raft log.
 //!
-//! Nothing is changed before all of it has been read and found good.
+//! Recovery replays the segments oldest first, verifying each checksum chain and rebuilding the log
+//! metadata and the record index. Where the last segment's chain ends, it must distinguish a torn
+//! write, which was never acknowledged and can be dropped, from corruption of acknowledged data.
+//! Sync marks decide this: the writer appends one after each fdatasync and before it acknowledges
+//! the batch.
+//!
+//! # Example
+//!
+//! Entries 1 to 3 are acknowledged, and the member crashes while writing entry 4. `mark(n)` states
+//! that all bytes before offset `n` are durable.
+//!
+//! ```text
+//! 0        512           800         848       1000         1048      1200
+//! | header | entries 1-2 | mark(800) | entry 3 | mark(1000) | entry 4 | zeros
+//!
+//! entry 4 is intact:
+//!     The chain ends at 1200, followed by zeros. Rewrite and sync 1000..1200, append
+//!     mark(1200) and continue in this segment. The log holds entries 1-4.
+//!
+//! entry 4 is torn:
+//!     The chain breaks at 1048, and no later mark exists. Rewrite and sync 1000..1048,
+//!     start a new segment and truncate this one at 1048. The log holds entries 1-3.
+//!
+//! entry 3 has a flipped bit:
+//!     The chain breaks at 848. Scanning the remainder finds mark(1000), which proves that
+//!     the record was durable. Fail with Error::Corrupt at offset 848.
+//! ```
+//!
+//! # Invariants
+//!
+//! 1. No file is modified until the whole log has been read and verified.
+//! 2. Only the last segment can have a torn tail. Every other segment must end at the offset and
+//!    checksum in its successor's header, with the same metadata (apart from `committed`).
+//! 3. A record covered by a sync mark is either recovered or reported as corrupt, never dropped.
+//! 4. Every entry from the first unpurged one to the last is present. Segments before a gap in the
+//!    sequence numbers are retired files that reappeared, and are deleted.
+//! 5. Every recovered record is durable on return. Bytes that no mark covers are rewritten before
+//!    the sync, because a failed fsync may have left them clean in the page cache.
+//! 6. Writing resumes in the last segment only if its remainder is all zeros, so new records never
+//!    mix with torn ones that have the same salt.
+//! 7. The returned commit index does not exceed the last index.
+//!
+//! # Known limit
+//!
+//! Invariant 7 is enforced in memory only. If log files are lost or replaced with older copies, so
+//! that the log ends below the saved commit index, that index stays on disk. Entries appended
+//! afterwards, up to that index, are then treated as committed at the next start. A member's own
+//! writes cannot produce this state.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -15,45 +62,46 @@ use super::{
     segment::{Active, End, HEADER_BYTES, Header, Segment},
 };
 
-/// Bytes read at a time; a longer record is read as a whole.
+/// Read-ahead size. A larger record is read in one piece.
 const WINDOW_BYTES: usize = 1 << 20;
 
 pub(super) struct Recovered {
     pub outline: Outline,
     pub extents: Extents,
-    /// In use, the active one last.
+    /// Live segments, oldest first. The last one is active.
     pub segments: VecDeque<Arc<Segment>>,
     pub active: Active,
 }
 
-/// What the records so far amount to.
+/// The state rebuilt from the records replayed so far.
 struct Replay {
     group: u32,
     outline: Outline,
     extents: Extents,
-    /// Entries before this index that are not purged stood in segments that are gone.
+    /// Unpurged entries below this index were in segments that no longer exist.
     unseen_before: u64,
 }
 
-/// How a segment ends.
+/// The end of a segment's valid records.
 struct Tail {
     end: End,
-    /// Everything before this offset was durable when it was written.
+    /// The durable offset according to the last sync mark.
     durable: u64,
-    /// The last record is a mark.
+    /// True if the last record is a sync mark.
     marked: bool,
 }
 
-/// What follows the last record.
+/// The bytes after the last valid record.
 enum Rest {
     Zeros,
-    /// A torn write, or what an earlier use of the file has left.
+    /// A torn write, or stale data in a recycled file.
     Other,
 }
 
+/// Recovers the log in `dir` and prepares it for writing.
 pub(super) fn recover(folder: &mut Folder) -> Result<Recovered, Error> {
     let sequences = folder.scan()?;
-    // Segments are removed oldest first, but a crash may bring an older one back.
+    // Segments are removed oldest first, but a removed one may reappear after a crash.
     let consecutive = sequences.windows(2).rev().take_while(|pair| pair[0] + 1 == pair[1]).count();
     let (left_over, run) = sequences.split_at(sequences.len().saturating_sub(consecutive + 1));
     let mut opened = Vec::with_capacity(run.len());
@@ -88,15 +136,15 @@ pub(super) fn recover(folder: &mut Folder) -> Result<Recovered, Error> {
     folder.keep_spares()?;
     let Replay { mut outline, extents, .. } = replay;
     let state = &mut outline.state;
-    // The entries up to the committed one stood in the log when it was noted. If the newest of them
-    // were not durable, those that are left are committed still.
+    // The log reached the commit index when it was saved. If the last of those entries were not
+    // durable, the remaining ones are still committed.
     if state.committed.map(|id| id.index) > state.last.map(|id| id.index) {
         state.committed = state.last;
     }
     Ok(Recovered { outline, extents, segments, active })
 }
 
-/// A log that has nothing in it.
+/// Creates an empty log.
 fn start(folder: &mut Folder) -> Result<Recovered, Error> {
     let outline = Outline::default();
     let active = folder.activate(1, None, outline, 0)?;
@@ -114,12 +162,12 @@ fn read_header(segment: &Segment, group: u32) -> Result<Header, Error> {
         return Err(Error::Group { file, found: header.group, expected: group });
     }
     if header.sequence != segment.sequence {
-        return Err(corrupt(segment, 0, "the segment header is that of another segment"));
+        return Err(corrupt(segment, 0, "segment header does not match file name"));
     }
     Ok(header)
 }
 
-/// Makes sure that everything recovered is on disk, and decides where the next record goes.
+/// Makes the recovered records durable and returns the segment to append to.
 fn go_on(
     folder: &mut Folder,
     newest: &Arc<Segment>,
@@ -128,8 +176,8 @@ fn go_on(
     rest: Rest,
     outline: Outline,
 ) -> io::Result<Active> {
-    // What no mark vouches for may be in the page cache only, where even an fsync would not find
-    // it after one that failed. Writing the same bytes again makes the pages dirty.
+    // Bytes that no sync mark covers may exist only in the page cache, and after a failed fsync
+    // another fsync would skip them. Rewriting them marks the pages dirty again.
     let mut unsure = vec![0; (tail.end.offset - tail.durable) as usize];
     newest.file.read_at(&mut unsure, tail.durable)?;
     newest.file.write_at(&unsure, tail.durable)?;
@@ -147,15 +195,15 @@ fn go_on(
         Rest::Other => {
             let end = Some(tail.end);
             let active = folder.activate(newest.sequence + 1, end, outline, 0)?;
-            // The rest of the file will not be used.
+            // Release the unused remainder of the old segment.
             newest.file.truncate(tail.end.offset)?;
             Ok(active)
         }
     }
 }
 
-/// Looks after the last record for a mark that vouches for more than was read, which shows that the
-/// chain was broken by damage and not by a torn write.
+/// Scans past the last valid record for a sync mark with a higher durable offset. Such a mark
+/// proves that corruption, not a torn write, broke the chain.
 fn check_rest(segment: &Segment, header: &Header, tail: &Tail) -> Result<Rest, Error> {
     let mut window = Window::new(&segment.file, header.capacity);
     let (mut offset, mut rest) = (tail.end.offset, Rest::Zeros);
@@ -166,11 +214,11 @@ fn check_rest(segment: &Segment, header: &Header, tail: &Tail) -> Result<Rest, E
             let vouched = record::marks(&bytes, offset, header.salt)
                 .any(|mark| mark.durable > tail.end.offset);
             if vouched {
-                let reason = "a record that was durable is damaged";
+                let reason = "checksum mismatch in synced record";
                 return Err(corrupt(segment, tail.end.offset, reason));
             }
         }
-        // A mark may lie across the end of the window.
+        // A mark may straddle the end of the window.
         let overlap = if bytes.len() > 2 * MARK_BYTES { MARK_BYTES } else { 0 };
         let last = offset + bytes.len() as u64 >= header.capacity;
         offset += (bytes.len() - if last { 0 } else { overlap }) as u64;
@@ -184,7 +232,7 @@ impl Replay {
         Replay { group, outline, extents: Extents::default(), unseen_before }
     }
 
-    /// A segment that another follows: its end is known, and so is the state there.
+    /// Replays a sealed segment, and verifies its end and metadata against the next header.
     fn closed_segment(
         &mut self,
         segment: &Segment,
@@ -192,19 +240,19 @@ impl Replay {
         (next, next_header): (&Segment, &Header),
     ) -> Result<(), Error> {
         let Some(end) = next_header.previous else {
-            return Err(corrupt(next, 0, "the header does not know of the segment before it"));
+            return Err(corrupt(next, 0, "header has no link to previous segment"));
         };
         self.segment(segment, header, Some(end))?;
-        // The committed entry may have been noted when there was more of the log than is left.
+        // `committed` may differ: an earlier recovery may have clamped it to a shorter log.
         let mut expected = self.outline;
         expected.state.committed = next_header.outline.state.committed;
         if next_header.outline != expected {
-            return Err(corrupt(next, 0, "the header contradicts the segment before it"));
+            return Err(corrupt(next, 0, "header does not match previous segment"));
         }
         Ok(())
     }
 
-    /// Applies the records of a segment up to `end`, or up to the first that is not intact.
+    /// Replays a segment's records up to `end`, or up to the first invalid record if `None`.
     fn segment(
         &mut self,
         segment: &Segment,
@@ -214,7 +262,7 @@ impl Replay {
         let limit = end.map_or(header.capacity, |end| end.offset);
         let size = segment.file.size()?;
         if size < limit {
-            return Err(corrupt(segment, size, "the file has been cut"));
+            return Err(corrupt(segment, size, "file is truncated"));
         }
         let mut window = Window::new(&segment.file, limit);
         let start = header.start();
@@ -225,7 +273,7 @@ impl Replay {
             tail.end = End { offset: at.offset + frame.size as u64, chain: frame.chain };
             match self.record(&frame, at, segment.sequence).map_err(damaged)? {
                 Some(mark) if (mark.salt, mark.offset) != (header.salt, at.offset) => {
-                    return Err(damaged("a mark stands where it does not belong"));
+                    return Err(damaged("sync mark has wrong salt or offset"));
                 }
                 Some(mark) => (tail.durable, tail.marked) = (mark.durable, true),
                 None => tail.marked = false,
@@ -233,13 +281,13 @@ impl Replay {
         }
         match end {
             Some(end) if end != tail.end => {
-                Err(corrupt(segment, tail.end.offset, "a record that was durable is damaged"))
+                Err(corrupt(segment, tail.end.offset, "checksum mismatch in synced record"))
             }
             Some(_) | None => Ok(tail),
         }
     }
 
-    /// Applies one record that starts at `at`; returns it if it is a mark.
+    /// Applies the record at `pos`, and returns it if it is a sync mark.
     fn record(
         &mut self,
         frame: &Frame,
@@ -247,12 +295,12 @@ impl Replay {
         sequence: u64,
     ) -> Result<Option<record::Mark>, &'static str> {
         if frame.group != self.group {
-            return Err("a record belongs to another Raft group");
+            return Err("record belongs to another Raft group");
         }
-        match frame.decode().map_err(|record::Malformed| "a record has an unknown form")? {
+        match frame.decode().map_err(|record::Malformed| "malformed record")? {
             Record::Entries(entries) => {
                 if !self.outline.accepts(&entries) {
-                    return Err("entries do not continue the log");
+                    return Err("entries are not contiguous");
                 }
                 let first = entries[0].id.index;
                 self.extents.push(Extent {
@@ -290,7 +338,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Takes out the oldest segments that hold no entry any more.
+    /// Removes and returns the oldest segments that hold no live entries.
     fn unneeded(&self, segments: &mut VecDeque<Arc<Segment>>) -> Vec<Arc<Segment>> {
         let needed = self.extents.oldest_sequence().unwrap_or(u64::MAX);
         let others = segments.len().saturating_sub(1);
@@ -299,10 +347,10 @@ impl Replay {
     }
 }
 
-/// Part of a file in memory, read ahead of the records.
+/// A read-ahead buffer over a segment file.
 struct Window<'a> {
     file: &'a Arc<dyn File>,
-    /// Nothing from here on is read.
+    /// Reads stop at this offset.
     limit: u64,
     start: u64,
     bytes: Bytes,
@@ -313,7 +361,7 @@ impl Window<'_> {
         Window { file, limit, start: 0, bytes: Bytes::new() }
     }
 
-    /// `size` bytes, or fewer at the limit.
+    /// Returns `size` bytes at `offset`, or fewer at the limit.
     fn get(&mut self, offset: u64, size: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.limit.saturating_sub(offset)).unwrap_or(usize::MAX);
         let size = size.min(left);
@@ -327,7 +375,7 @@ impl Window<'_> {
         Ok(self.bytes.slice(skip..skip + size))
     }
 
-    /// The record at this place, if it is intact.
+    /// Returns the record at `pos` if its checksum is valid.
     fn frame(&mut self, at: End) -> io::Result<Option<Frame>> {
         debug_assert!(at.offset.is_multiple_of(ALIGNMENT as u64));
         let header = self.get(at.offset, RECORD_HEADER_BYTES)?;
@@ -356,7 +404,7 @@ mod tests {
         types::{LogId, Vote},
     };
 
-    /// Numbers that are likely to be near a limit.
+    /// Generates numbers biased towards boundary values.
     fn number() -> impl Strategy<Value = u64> {
         prop_oneof![0..4u64, 500..600u64, (u64::MAX - 3)..=u64::MAX, any::<u64>()]
     }
@@ -395,7 +443,7 @@ mod tests {
         ]
     }
 
-    /// A file whose checksums are right and whose numbers are not.
+    /// Generates a segment with valid checksums but arbitrary field values.
     fn file(sequence: u64) -> impl Strategy<Value = Vec<u8>> {
         let records = prop::collection::vec(record(), 0..5);
         let previous = prop::option::of(number());

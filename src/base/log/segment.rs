@@ -1,4 +1,4 @@
-//! Segments: the header that starts one, and the one that is written to.
+//! Segment files: the header format, and appending to the active segment.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ use super::{
     record::{self, MARK_BYTES, Malformed, Mark, Record},
 };
 
-/// One sector: a header is on disk or it is not.
+/// One sector, so that the header is written atomically.
 pub const HEADER_BYTES: usize = 512;
 
 /// Format of segments and records that this release writes and reads.
@@ -23,64 +23,64 @@ pub const FORMAT: u32 = 1;
 
 const MAGIC: [u8; 8] = *b"ORRYLOG\n";
 
-/// In a file that is new, zeros are written this far ahead of the records, along with them: the
-/// fdatasyncs that follow find blocks that are already written. The price is one longer write now
-/// and then, about 1 ms each; a recycled file needs none.
+/// A new file is zero-filled this far ahead of the records, in the same write, so that later
+/// fdatasyncs hit already initialized blocks. This costs an occasional longer write of about 1 ms.
+/// Recycled files need no zero-filling.
 const ZERO_AHEAD_BYTES: u64 = 256 << 10;
 
-/// Usual size of writes from which on no zeros are written: the file system's note of new blocks
-/// then takes fewer bytes than the zeros would.
+/// Average write size at which zero-filling stops: the file system's metadata updates for new
+/// blocks then cost fewer bytes than the zeros.
 const LARGE_WRITE_BYTES: u64 = 16 << 10;
 
 const BLOCK_BYTES: u64 = 4096;
 
-/// Where a segment ends, and the chain there.
+/// A record boundary in a segment, with the checksum chain at that offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct End {
     pub offset: u64,
     pub chain: u32,
 }
 
-/// First bytes of a segment. Durable before the file has a segment's name.
+/// The segment header. Durable before the file is renamed to its segment name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     pub group: u32,
     pub sequence: u64,
-    /// Unlike that of any other use of this file, and unknown to clients, which send payloads.
+    /// Unique to each use of the file, and secret, so client payloads cannot forge sync marks.
     pub salt: u64,
-    /// The file has at least this size.
+    /// Minimum size of the file.
     pub capacity: u64,
-    /// End of the segment before this one; what follows it there was never acknowledged.
+    /// End of the previous segment. Any data after it was never acknowledged.
     pub previous: Option<End>,
-    /// What the log was when the segment began.
+    /// The log metadata at the start of this segment.
     pub outline: Outline,
 }
 
-/// Why bytes are not a header.
+/// An error decoding a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderFault {
     Damaged,
     Format(u32),
 }
 
-/// A file that holds records. Readers share it; it is used again only when none is left.
+/// A segment file, shared with readers. It is recycled only if no reader holds it.
 pub struct Segment {
     pub sequence: u64,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
 }
 
-/// The segment that is written to.
+/// The segment being appended to.
 pub struct Active {
     pub segment: Arc<Segment>,
     pub header: Header,
-    /// Where the next record goes.
+    /// Position of the next record.
     pub tail: End,
-    /// Where the segment ends as far as it is durable.
+    /// End of the synced records.
     pub durable: End,
-    /// Up to here, or up to the tail, the file's blocks have been written before.
+    /// Blocks are initialized up to this offset or the tail, whichever is greater.
     pub zeroed: u64,
-    /// A moving average of the bytes of recent writes.
+    /// Moving average of recent write sizes, in bytes.
     pub usual: u64,
 }
 
@@ -88,14 +88,14 @@ pub fn file_name(sequence: u64) -> String {
     format!("{sequence:016x}.log")
 }
 
-/// The number in a segment's name; `None` for other files.
+/// Parses the sequence number from a segment's file name. Returns `None` for other files.
 pub fn sequence_of(file_name: &str) -> Option<u64> {
     let digits = file_name.strip_suffix(".log").filter(|digits| digits.len() == 16)?;
-    // The last number is left out: it would have no successor.
+    // Exclude `u64::MAX`, which has no successor.
     u64::from_str_radix(digits, 16).ok().filter(|sequence| *sequence < u64::MAX)
 }
 
-/// Size of a segment that is to hold a record of this size.
+/// Returns the segment size needed for a record of `record_bytes`, at least `segment_bytes`.
 pub fn capacity_for(segment_bytes: u64, record_bytes: usize) -> u64 {
     let least = (HEADER_BYTES + record_bytes + MARK_BYTES) as u64;
     segment_bytes.max(least).next_multiple_of(HEADER_BYTES as u64)
@@ -163,8 +163,8 @@ impl Header {
         })
     }
 
-    /// Where the records start, and the chain that they continue: the header's own checksum. (The
-    /// checksum of a header *with* its checksum would be the same for all headers.)
+    /// Returns the position of the first record. The chain is seeded with the header's stored
+    /// checksum, because a CRC over the header *including* it is the same for all headers.
     pub fn start(&self) -> End {
         let bytes = self.encode();
         let (_, mut checksum) = bytes.split_at(HEADER_BYTES - 4);
@@ -177,7 +177,7 @@ impl HeaderFault {
         let file = path.to_owned();
         match self {
             HeaderFault::Damaged => {
-                Error::Corrupt { file, offset: 0, reason: "the segment header is damaged" }
+                Error::Corrupt { file, offset: 0, reason: "invalid segment header" }
             }
             HeaderFault::Format(found) => Error::Format { file, found, known: FORMAT },
         }
@@ -185,15 +185,15 @@ impl HeaderFault {
 }
 
 impl Active {
-    /// Bytes of records that still fit, with the mark that closes every write.
+    /// Returns the space left for records, reserving the sync mark that follows every write.
     pub fn room(&self) -> usize {
         let used = self.tail.offset + MARK_BYTES as u64;
         usize::try_from(self.header.capacity.saturating_sub(used)).unwrap_or(usize::MAX)
     }
 
-    /// Writes whole records that continue the tail, syncs them and leaves a mark that says so.
+    /// Appends encoded records at the tail, syncs them and writes a sync mark.
     ///
-    /// `buffer` holds the records, and zeros after them on return.
+    /// `buffer` holds whole records, and may be padded with zeros on return.
     pub fn write(&mut self, buffer: &mut Vec<u8>, chain: u32) -> io::Result<()> {
         let start = self.tail.offset;
         let end = start + buffer.len() as u64;
@@ -210,7 +210,7 @@ impl Active {
         self.mark_durable()
     }
 
-    /// Notes in the file that everything before the tail is durable.
+    /// Appends a sync mark that covers everything before the tail.
     pub fn mark_durable(&mut self) -> io::Result<()> {
         self.durable = self.tail;
         let End { offset, chain } = self.tail;

@@ -1,5 +1,5 @@
-//! What the handles of a log and its writer share: the log as it will be when all is written, and
-//! the queue of what is not.
+//! State shared by the log's handles and its writer: the logical log, which includes pending
+//! writes, and the write queue.
 
 use std::{
     collections::VecDeque,
@@ -21,20 +21,20 @@ use super::{
 };
 use crate::types::{LogId, Vote};
 
-/// What the handles of a log have in common; when the last is gone the writer ends.
+/// Shared by all `Log` clones. Dropping it shuts the writer down.
 pub(super) struct Handle(pub Arc<Shared>);
 
 pub struct Shared {
     inner: Mutex<Inner>,
     /// Wakes the writer.
     wake: Notify,
-    /// The error after which the writer writes nothing more.
+    /// The first write error. Nothing is written after it.
     pub(super) failure: SetOnce<io::Error>,
 }
 
-/// Work for the writer, in the order in which it must reach the disk.
+/// A queued write. Requests must reach the disk in queue order.
 pub enum Request {
-    /// Appends are numbered from 1.
+    /// `seq` numbers the appends, starting at 1.
     Append {
         entries: Vec<Entry>,
         number: u64,
@@ -45,52 +45,52 @@ pub enum Request {
     Vote(Vote, Flushed),
 }
 
-/// Everything that was queued.
+/// The requests drained from the queue in one step.
 #[derive(Default)]
 pub struct Work {
     pub requests: Vec<Request>,
-    /// To be noted, if it has changed.
+    /// The commit position to persist, if it has changed.
     pub committed: Option<Option<LogId>>,
-    /// No more will come.
+    /// True if the log is closed and no more requests will follow.
     pub last: bool,
 }
 
-/// What a durable write means for the index of the files.
+/// A change to the record index, applied once the write is durable.
 pub enum Effect {
     Record(Extent),
-    /// Entries from this index on are gone.
+    /// Removes the entries from this index on.
     Cut(u64),
-    /// Entries before this index are gone.
+    /// Removes the entries before this index.
     DropBefore(u64),
 }
 
 struct Inner {
-    /// As the callers see it; the disk follows.
+    /// The metadata visible to callers, which is ahead of the disk.
     outline: Outline,
     cache: Cache,
     /// Bounded by admission control above the log.
     queue: Vec<Request>,
     appends: u64,
     committed_changed: bool,
-    /// How often entries have been dropped at either end: if it has changed, a reader that let go
-    /// of the lock must not go on.
+    /// Incremented when entries are removed at either end. A reader that released the lock must
+    /// stop if this has changed.
     drops: u64,
-    /// Every handle is gone.
+    /// True once all handles are dropped.
     closed: bool,
-    /// The writer is gone.
+    /// True once the writer is dropped.
     stopped: bool,
-    /// Entries on disk. Right for all that are older than the cache; newer ones may be missing or
-    /// replaced.
+    /// Index of the entries on disk. Accurate for entries older than the cache; newer ones may be
+    /// missing or stale.
     extents: Extents,
-    /// Segments in use by their sequence, without a gap.
+    /// Live segments, with consecutive sequence numbers.
     segments: VecDeque<Arc<Segment>>,
 }
 
-/// Where the next entry is to be read.
+/// The location of a record to read outside the lock.
 struct Place {
     extent: Extent,
     segment: Arc<Segment>,
-    /// Index up to which the record may be used.
+    /// Exclusive upper bound of the indexes to use from the record.
     end: u64,
     drops: u64,
 }
@@ -130,7 +130,7 @@ impl Shared {
 
     pub fn is_in_memory(&self, index: u64) -> bool {
         let inner = self.lock();
-        // What was purged is not read either.
+        // Purged entries are skipped, so they need no disk read either.
         index.max(inner.outline.first) >= inner.cache.first()
     }
 
@@ -233,7 +233,7 @@ impl Shared {
         Ok(taken.entries)
     }
 
-    /// Reads the records that are on disk now, including those whose entries are in memory.
+    /// Reads and verifies every entry record on disk, bypassing the cache.
     pub fn verify(&self) -> io::Result<()> {
         let (mut next, end) = (0, self.lock().outline.next_index());
         loop {
@@ -251,7 +251,7 @@ impl Shared {
         }
     }
 
-    /// Waits until there is something to do and takes all of it.
+    /// Waits until requests are queued or the log is closed, then drains the queue.
     pub async fn work(&self) -> Work {
         loop {
             if let Some(work) = self.take_work() {
@@ -274,12 +274,12 @@ impl Shared {
         })
     }
 
-    /// A segment has been started.
+    /// Registers a newly started segment.
     pub fn add_segment(&self, segment: Arc<Segment>) {
         self.lock().segments.push_back(segment);
     }
 
-    /// Notes what has become durable; returns the segments that nothing needs any more.
+    /// Applies a durable batch to the index and the cache. Returns the segments now obsolete.
     pub fn settle(&self, effects: Vec<Effect>, durable_append: u64) -> Vec<Arc<Segment>> {
         let mut inner = self.lock();
         for effect in effects {
@@ -293,7 +293,7 @@ impl Shared {
         inner.unneeded()
     }
 
-    /// The writer is gone: what is queued and what comes will not be written.
+    /// Marks the writer as stopped, which fails all queued and future requests.
     pub fn stop(&self) {
         let queue = {
             let mut inner = self.lock();
@@ -319,7 +319,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("nothing panics while holding the lock")
+        self.inner.lock().expect("lock poisoned")
     }
 }
 
@@ -332,13 +332,13 @@ impl Inner {
         Ok(Place {
             extent,
             segment: segment.ok_or_else(|| unreadable(index))?.clone(),
-            // What the cache holds may differ from what is on disk, and is newer.
+            // Cached entries supersede those on disk.
             end: extent.end().min(end).min(self.cache.first()),
             drops: self.drops,
         })
     }
 
-    /// The oldest segments, as far as they hold no entry; never the newest, which is written to.
+    /// Removes and returns the oldest segments without live entries, never the active segment.
     fn unneeded(&mut self) -> Vec<Arc<Segment>> {
         let oldest_needed = self.extents.oldest_sequence().unwrap_or(u64::MAX);
         let holds_nothing = |segment: &Arc<Segment>| segment.sequence < oldest_needed;
@@ -349,7 +349,7 @@ impl Inner {
 }
 
 impl Place {
-    /// All entries of the record.
+    /// Reads and verifies the record, and returns all its entries.
     fn read(&self) -> io::Result<Vec<Entry>> {
         let mut bytes = vec![0; self.extent.size as usize];
         self.segment.file.read_at(&mut bytes, self.extent.offset)?;
@@ -361,7 +361,7 @@ impl Place {
     }
 }
 
-/// Entries that are being collected.
+/// Collects entries up to a size limit.
 struct Taken {
     entries: Vec<Entry>,
     bytes: usize,
@@ -369,7 +369,7 @@ struct Taken {
 }
 
 impl Taken {
-    /// `None` once it would be too much.
+    /// Adds an entry, or returns `None` if it exceeds the limit. The first entry always fits.
     fn take(&mut self, entry: &Entry) -> Option<()> {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
         if self.bytes > self.bytes_max && !self.entries.is_empty() {
@@ -381,10 +381,10 @@ impl Taken {
 }
 
 pub(super) fn stopped() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the writer of the log has stopped")
+    io::Error::new(io::ErrorKind::BrokenPipe, "log writer has stopped")
 }
 
 fn unreadable(index: u64) -> io::Error {
-    let text = format!("the log record of entry {index} is damaged or missing");
+    let text = format!("log record of entry {index} is corrupt or missing");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

@@ -1,4 +1,4 @@
-//! The log as a whole, one situation at a time. `tests/pure/log_faults.rs` has the random ones.
+//! Scenario tests of the Raft log. Randomized tests are in `tests/pure/log_faults.rs`.
 
 use std::{
     path::Path,
@@ -24,7 +24,7 @@ fn entry(term: u64, index: u64, size: usize) -> Entry {
     Entry { id: id(term, index), kind: EntryKind::Command, payload }
 }
 
-/// A log in memory whose writer runs when it is told to.
+/// An in-memory log whose writer is driven manually.
 struct Bench {
     log: Log,
     pool: LocalPool,
@@ -62,7 +62,7 @@ fn segments(files: &FaultyFiles) -> Vec<PathBuf> {
     names.iter().map(|name| Path::new(DIR).join(name)).collect()
 }
 
-/// Five acknowledged batches over two segments, as a killed process leaves them.
+/// Returns a log of acknowledged batches in 2 segments, as left by a killed process.
 fn written() -> (FaultyFiles, State, Vec<Entry>) {
     let files = FaultyFiles::new(1);
     let mut bench = Bench::open(&files, options(0)).unwrap();
@@ -107,7 +107,7 @@ fn a_flipped_bit_in_what_was_acknowledged_is_refused_and_any_other_changes_nothi
             }
         }
     }
-    // Two headers and all records, but not the newest mark.
+    // Flips in both headers and all records are detected, but not those in the last sync mark.
     let records: usize = entries.iter().map(|entry| entry.payload.len()).sum();
     assert!(refused > 2 * segment::HEADER_BYTES + records, "{refused}");
 }
@@ -122,8 +122,8 @@ fn the_newest_acknowledged_record_is_refused_when_damaged() {
     content[at] ^= 1;
     files.set_content(&path, content);
     let error = Bench::open(&files, options(0)).err().unwrap();
-    assert!(error.to_string().contains("0000000000000002.log is damaged at offset"), "{error}");
-    assert!(error.to_string().ends_with("a record that was durable is damaged"), "{error}");
+    assert!(error.to_string().contains("0000000000000002.log is corrupt at offset"), "{error}");
+    assert!(error.to_string().ends_with("checksum mismatch in synced record"), "{error}");
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_batch_that_was_never_acknowledged_may_be_torn_anywhere() {
     let written = files.content(&path).unwrap();
     drop(bench);
     let start = (0..before.len()).find(|byte| before[*byte] != written[*byte]).unwrap();
-    // The mark after the batch was not written when it was torn.
+    // A torn batch has no sync mark after it.
     let mark_start = written.iter().rposition(|byte| *byte != 0).unwrap() - 43;
     for torn_at in start..mark_start {
         let mut content = before.clone();
@@ -173,8 +173,8 @@ fn a_batch_that_was_never_acknowledged_may_be_torn_anywhere() {
     }
 }
 
-/// Both uses of a file write records of the same sizes, so after the end of the second use, whole
-/// records of the first are exactly where the next record would be.
+/// Both uses of the file write equally sized records, so an intact stale record starts exactly
+/// where the next record is expected.
 #[test]
 fn stale_records_behind_a_torn_tail_of_a_recycled_segment_are_not_taken_for_records() {
     let files = FaultyFiles::new(1);
@@ -197,7 +197,7 @@ fn stale_records_behind_a_torn_tail_of_a_recycled_segment_are_not_taken_for_reco
     assert!(content[end..end + 700].iter().any(|byte| *byte != 0), "the file was not recycled");
     let stale = Bytes::copy_from_slice(&first_use[end..]);
     let claimed = record::claimed_size(&stale).unwrap();
-    assert_eq!(claimed, record::entries_size(&[entry(1, 1, 700)]), "no stale record stands there");
+    assert_eq!(claimed, record::entries_size(&[entry(1, 1, 700)]), "expected a stale record");
 
     let expected = bench.all();
     let killed = files.copy();
@@ -251,7 +251,7 @@ fn a_segment_under_another_name_or_of_another_group_is_refused() {
     let renamed = files.copy();
     renamed.rename(&paths[1], &Path::new(DIR).join(segment::file_name(3))).unwrap();
     let error = Bench::open(&renamed, options(0)).err().unwrap();
-    assert!(error.to_string().contains("header is that of another segment"), "{error}");
+    assert!(error.to_string().contains("header does not match file name"), "{error}");
     let other = Options { group: 1, ..options(0) };
     let error = Bench::open(&files, other).err().unwrap();
     assert!(error.to_string().ends_with("belongs to Raft group 0, not 1"), "{error}");

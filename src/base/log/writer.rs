@@ -1,4 +1,4 @@
-//! The writer: everything queued is one write and one fdatasync, then the callbacks run.
+//! The log writer. Groups queued requests into one write and one fdatasync, then runs callbacks.
 
 use std::{io, sync::Arc};
 
@@ -13,36 +13,36 @@ use super::{
 };
 use crate::types::LogId;
 
-/// Most bytes written before an fdatasync: more would only make the first in the queue wait.
+/// Maximum bytes per fdatasync. A larger batch would only delay its first requests.
 const WRITE_BYTES_MAX: usize = 16 << 20;
 
-/// What the buffer keeps for the next write after a big one.
+/// Buffer capacity retained after a large write.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
 
-/// Does the writing. Runs until every [`Log`](super::Log) handle is gone.
+/// Writes queued requests to disk until every [`Log`](super::Log) handle is dropped.
 ///
-/// A failed write or fsync is final: nothing is written after it, and every callback gets the
-/// error. What the disk holds then is known only after the log has been opened again.
+/// A failed write or fsync is permanent: nothing more is written, and every callback receives the
+/// error. The state on disk is unknown until the log is reopened.
 pub struct Writer {
     shared: Arc<Shared>,
     folder: Folder,
     active: Active,
-    /// What the records written so far amount to; the header of the next segment repeats it.
+    /// Metadata as of the last encoded record. Stored in the next segment's header.
     logged: Outline,
     batch: Batch,
 }
 
-/// Records that are not written yet, and what follows when they are durable.
+/// Encoded records that await writing, and the actions to take once they are durable.
 #[derive(Default)]
 struct Batch {
     bytes: Vec<u8>,
     chain: u32,
     effects: Vec<Effect>,
-    /// Of complete requests, in their order.
+    /// Callbacks of fully encoded requests, in order.
     callbacks: Vec<Flushed>,
-    /// Number of the newest append that is complete.
+    /// Sequence number of the last fully encoded append.
     append: u64,
-    /// A segment was started, so a spare file was used.
+    /// True if a new segment consumed a spare file.
     used_spare: bool,
 }
 
@@ -52,7 +52,7 @@ impl Writer {
         Writer { shared, folder, active, logged, batch }
     }
 
-    /// Blocks its thread while it writes; any executor will do.
+    /// Runs the writer on any executor. Blocks the thread during I/O.
     pub async fn run(mut self) {
         loop {
             let work = self.shared.work().await;
@@ -63,7 +63,7 @@ impl Writer {
             }
         }
         if !self.shared.failure.initialized() {
-            // For the newest mark, which is the only thing not durable. Nothing depends on it.
+            // Best effort: only the last sync mark is not yet durable, and nothing depends on it.
             let _ = self.active.segment.file.sync();
         }
     }
@@ -89,7 +89,7 @@ impl Writer {
                 }
             }
         }
-        // After the entries that it refers to: a torn tail must not leave it without them.
+        // Write the commit record after its entries, so that a torn tail cannot orphan it.
         if let Some(committed) = work.committed {
             self.attempt(|writer| {
                 writer.put(&Record::Committed(committed))?;
@@ -109,12 +109,12 @@ impl Writer {
         }
     }
 
-    /// Does nothing after a failure.
+    /// Runs `step` and records its error. No-op after an earlier failure.
     fn attempt(&mut self, step: impl FnOnce(&mut Writer) -> io::Result<()>) {
         if !self.shared.failure.initialized()
             && let Err(error) = step(self)
         {
-            // Only the writer sets it, and it was empty.
+            // Cannot fail: the cell was empty, and only the writer sets it.
             let _ = self.shared.failure.set(error);
         }
     }
@@ -155,7 +155,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds one of the small records, of which a mark is the largest.
+    /// Adds a fixed-size record to the batch. None is larger than a sync mark.
     fn put(&mut self, record: &Record) -> io::Result<()> {
         self.make_room(record::MARK_BYTES)?;
         let Batch { bytes, chain, .. } = &mut self.batch;
@@ -163,7 +163,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes sure that a record of this size fits after those in the batch.
+    /// Flushes the batch or starts a new segment as needed to fit a record of `size` bytes.
     fn make_room(&mut self, size: usize) -> io::Result<()> {
         let together = self.batch.bytes.len() + size;
         if together > self.active.room().min(WRITE_BYTES_MAX) {
@@ -203,7 +203,7 @@ impl Drop for Writer {
     }
 }
 
-/// The same error for one more callback.
+/// Copies an `io::Error`, which does not implement `Clone`.
 fn same(error: &io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(code) => io::Error::from_raw_os_error(code),

@@ -1,4 +1,4 @@
-//! Ports of this machine to listen on, set up as Go programs set up theirs.
+//! TCP listeners with the same socket setup as Go's: dual-stack, maximum backlog and keepalive.
 
 use std::{
     io,
@@ -8,21 +8,19 @@ use std::{
 
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 
-/// How many connections may wait until they are accepted: as many as the system allows. One more
-/// would be tried again only after a second.
+/// Accept backlog, capped by the kernel at its maximum. A connection that overflows the backlog is
+/// retried only after 1 s.
 const BACKLOG: i32 = i32::MAX;
 
-/// Silence after which the system asks the other side whether it is still there, and how often and
-/// how many times it asks before it gives the connection up. A client whose machine is gone gives
-/// no other sign, and address translation on the way forgets a silent connection.
+/// TCP keepalive settings. Keepalives are the only way to detect a client whose machine has died,
+/// and they stop NAT devices from dropping idle connections.
 const SILENCE: Duration = Duration::from_secs(30);
 const ASKED_EVERY: Duration = Duration::from_secs(15);
 const ASKED_TIMES: u32 = 9;
 
-/// Listens at an address; others may do so as well if it is `shared`.
+/// Listens on `address`, with `SO_REUSEPORT` if `reuse_port` is set.
 ///
-/// `0.0.0.0` stands for all addresses, those of IPv6 included, unless the system has no IPv6 or
-/// that port is already in use there.
+/// `0.0.0.0` also binds all IPv6 addresses, unless IPv6 is unavailable or the port is in use there.
 pub fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     if address.ip() == Ipv4Addr::UNSPECIFIED {
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
@@ -36,7 +34,7 @@ pub fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
 fn bind(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // Whatever the system's default is, `[::]` means IPv4, too.
+        // `[::]` also accepts IPv4, regardless of the system default.
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
@@ -52,8 +50,7 @@ fn bind(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// An address as its owner would write it: what comes in by IPv4 at a port for both kinds looks
-/// like IPv6.
+/// Converts an IPv4-mapped address, as reported by a dual-stack socket, back to IPv4.
 pub(super) fn plain(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::from((ip, address.port())),
@@ -93,7 +90,7 @@ mod tests {
         let Ok(taken) = listen(at("::1", 0), false) else { return };
         let listener = listen(at("0.0.0.0", port(&taken)), false).unwrap();
         assert_eq!(listener.local_addr().unwrap(), at("0.0.0.0", port(&taken)));
-        assert!(listen(at("0.0.0.0", port(&taken)), false).is_err(), "one that is taken is");
+        assert!(listen(at("0.0.0.0", port(&taken)), false).is_err(), "port is in use");
     }
 
     #[test]

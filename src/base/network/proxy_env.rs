@@ -1,5 +1,7 @@
-//! Which connections to members go through a proxy, by the variables that Go programs use:
-//! `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+//! Proxy selection from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
+//!
+//! Hand-written to behave exactly like Go's `http.ProxyFromEnvironment`, which etcd uses;
+//! `hyper-util`'s matcher follows different rules.
 
 use std::{fmt, net::IpAddr};
 
@@ -7,25 +9,24 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{Address, PeerUrl};
 
-/// What the three variables say, read as Go's `http.ProxyFromEnvironment` reads them. What makes no
-/// sense is ignored, as there.
+/// The parsed proxy settings. Invalid values are ignored, as in Go.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Proxies {
     /// For `https://` URLs.
     https: Option<Proxy>,
     /// For `http://` URLs.
     http: Option<Proxy>,
-    /// What is reached without a proxy.
+    /// Destinations that are dialled directly.
     exempt: Vec<Exempt>,
 }
 
-/// One proxy. Its credentials are not shown.
+/// A proxy server. `Display` and `Debug` omit its credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
     pub scheme: String,
     pub host: String,
     pub port: u16,
-    /// The value of the header `Proxy-Authorization`.
+    /// The `Proxy-Authorization` header value.
     pub authorization: Option<String>,
 }
 
@@ -40,8 +41,8 @@ enum Exempt {
         ip: IpAddr,
         port: Option<String>,
     },
-    /// Names with this suffix, which begins with a dot; and, if `itself` is set, the name without
-    /// that dot.
+    /// Matches names that end in `suffix`, which starts with a dot. With `match_host`, also matches
+    /// the domain itself.
     Domain {
         suffix: String,
         itself: bool,
@@ -50,7 +51,7 @@ enum Exempt {
 }
 
 impl Proxies {
-    /// From the values of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`; empty for those not set.
+    /// Parses the values of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Empty means unset.
     pub fn parse(https: &str, http: &str, exempt: &str) -> Proxies {
         Proxies {
             https: Proxy::parse(https),
@@ -59,29 +60,29 @@ impl Proxies {
         }
     }
 
-    /// The same from flags, where what makes no sense is a mistake.
+    /// Like [`Proxies::parse`], but for flag values, which must be valid.
     ///
     /// # Errors
-    /// Names the flag; not its value, which may hold a password.
+    /// Fails on an invalid proxy URL. The error omits the value, which may contain a password.
     pub fn named(https: &str, http: &str, exempt: &str) -> Result<Proxies, String> {
         for (flag, text) in [("--proxy-https", https), ("--proxy-http", http)] {
             let is_known = |proxy: Proxy| ["http", "https"].contains(&proxy.scheme.as_str());
             if !text.is_empty() && !Proxy::parse(text).is_some_and(is_known) {
-                return Err(format!("{flag} is no URL like http://host:3128 or https://host:443"));
+                return Err(format!("{flag} is not a URL like http://host:3128 or https://host:443"));
             }
         }
         Ok(Proxies::parse(https, http, exempt))
     }
 
-    /// The proxy through which the member at this URL is reached; `None` for none.
+    /// Returns the proxy for `url`, if any. Loopback addresses are never proxied.
     pub fn of(&self, url: &PeerUrl) -> Option<&Proxy> {
         let Address::Tcp { host, .. } = &url.address else { return None };
         let is_loopback = host == "localhost" || ip(host).is_some_and(|ip| ip.is_loopback());
         self.of_named(url).filter(|_| !is_loopback)
     }
 
-    /// The same for proxies that were named for this very connection: also for loopback, which is
-    /// then the proxy's.
+    /// Like [`Proxies::for_url`], for proxies configured explicitly for a connection. Loopback
+    /// addresses are proxied too, and then refer to the proxy's host.
     pub fn of_named(&self, url: &PeerUrl) -> Option<&Proxy> {
         let Address::Tcp { host, port } = &url.address else { return None };
         let proxy = if url.tls { self.https.as_ref() } else { self.http.as_ref() }?;
@@ -111,7 +112,7 @@ impl Exempt {
     }
 }
 
-/// Whether two addresses of one kind begin with the same bits.
+/// Returns true if both addresses have the same family and the same first `bits` bits.
 fn shares(one: IpAddr, other: IpAddr, bits: u8) -> bool {
     let bits = u32::from(bits);
     match (one, other) {
@@ -137,7 +138,7 @@ fn parse_exempt(text: &str) -> Vec<Exempt> {
     found
 }
 
-/// `None` for what names nothing.
+/// Parses one `NO_PROXY` entry. Returns `None` if it has no host.
 fn exempt(part: &str) -> Option<Exempt> {
     if let Some((ip, bits)) = part.split_once('/')
         && let (Ok(first), Ok(bits)) = (ip.parse::<IpAddr>(), bits.parse::<u8>())
@@ -158,7 +159,7 @@ fn exempt(part: &str) -> Option<Exempt> {
     }
 }
 
-/// `host:port` or `[ip]:port`, and nothing else.
+/// Splits `host:port` or `[ip]:port`. Returns `None` for any other form.
 fn split_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     match host.strip_prefix('[') {
@@ -169,7 +170,7 @@ fn split_port(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Proxy {
-    /// A URL, or `host:port` alone for one of `http`. `None` for what is neither.
+    /// Parses a URL, or `host:port` with an implied `http` scheme. Returns `None` if invalid.
     fn parse(text: &str) -> Option<Proxy> {
         if text.is_empty() {
             return None;
@@ -204,7 +205,7 @@ impl Proxy {
     }
 }
 
-/// `user:password` of a URL, in the words of HTTP.
+/// Encodes a URL's `user:password` as an HTTP Basic authorization value.
 fn authorization(user: &str) -> String {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let mut plain = unescape(name);
@@ -213,7 +214,7 @@ fn authorization(user: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(plain))
 }
 
-/// What `%XX` stands for; anything else stands for itself.
+/// Percent-decodes `text`, leaving invalid escapes unchanged.
 fn unescape(text: &str) -> Vec<u8> {
     let (mut plain, mut rest) = (Vec::new(), text.as_bytes());
     while let [first, behind @ ..] = rest {
@@ -250,7 +251,7 @@ impl fmt::Debug for Proxy {
 mod tests {
     use super::*;
 
-    /// The proxy through which Go would reach the member at `url`.
+    /// Returns the URL of the proxy selected for `url`.
     fn through(proxies: &Proxies, url: &str) -> Option<String> {
         proxies.of(&url.parse().unwrap()).map(ToString::to_string)
     }

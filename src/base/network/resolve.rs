@@ -1,11 +1,11 @@
-//! Whether URLs lead to the same places: a host name, and an address that it stands for.
+//! URL comparison that treats a host name and the addresses it resolves to as equal.
 
 use std::net::{IpAddr, ToSocketAddrs};
 
 use super::{Address, PeerUrl};
 
-/// Whether each URL of one list leads where one of the other does, and the other way round. Names
-/// that differ are looked up, which may take as long as the resolver tries.
+/// Returns true if every URL in each list has an equivalent in the other. Differing host names are
+/// resolved, which can block for the resolver's full timeout.
 pub fn same_places<T: AsRef<str>>(some: &[T], others: &[T]) -> bool {
     let covers = |these: &[T], those: &[T]| {
         those.iter().all(|that| these.iter().any(|this| is_same(this.as_ref(), that.as_ref())))
@@ -34,7 +34,7 @@ fn leads_alike(one: &Address, other: &Address) -> bool {
     }
 }
 
-/// Empty for an unknown name.
+/// Resolves `host`. Returns no addresses if the lookup fails.
 fn addresses(host: &str) -> Vec<IpAddr> {
     let found = (host, 0).to_socket_addrs();
     found.map_or_else(|_| Vec::new(), |found| found.map(|it| it.ip().to_canonical()).collect())

@@ -1,4 +1,4 @@
-//! Connections to members through a proxy: HTTP's CONNECT.
+//! Peer connections through an HTTP CONNECT proxy.
 
 use std::io;
 
@@ -8,10 +8,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{Address, Listener, Network, PeerUrl, Proxies, Stream, TunedSockets, proxy_env::Proxy};
 
-/// Longest answer of a proxy. They have a few hundred bytes; Go takes ten megabytes.
+/// Maximum size of a proxy's response. Typical responses are a few hundred bytes; Go allows 10 MB.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
 
-/// The sockets of this machine, and proxies where the environment wants them.
+/// A [`Network`] that dials through the proxies configured in the environment.
 #[derive(Clone, Debug, Default)]
 pub struct Proxied {
     pub sockets: TunedSockets,
@@ -35,25 +35,25 @@ impl Network for Proxied {
     }
 }
 
-/// The caller bounds the time.
+/// Dials `to` through `proxy`. The caller must apply a timeout.
 async fn through(sockets: &TunedSockets, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
     if proxy.scheme != "http" {
-        let why = format!("proxy {proxy}: members are reached through proxies of http only");
+        let why = format!("proxy {proxy}: peer proxies support http only");
         return Err(io::Error::new(io::ErrorKind::Unsupported, why));
     }
     let at = Address::Tcp { host: proxy.host.clone(), port: proxy.port };
     tunnel(sockets.dial(&at).await.map_err(|error| down(proxy, &error))?, proxy, to).await
 }
 
-/// A proxy that is down says nothing about the member behind it.
+/// Reports a proxy failure as `HostUnreachable`, since it does not show that the peer is down.
 fn down(proxy: &Proxy, error: &io::Error) -> io::Error {
     io::Error::new(io::ErrorKind::HostUnreachable, format!("proxy {proxy}: {error}"))
 }
 
-/// Makes a stream to a proxy one to an address behind it. The caller bounds the time.
+/// Opens a CONNECT tunnel to `to` over a connection to `proxy`. The caller must apply a timeout.
 ///
 /// # Errors
-/// Names the proxy, and what it has answered.
+/// Fails if the tunnel is not established. The error includes the proxy and its response.
 pub async fn tunnel(mut stream: Stream, proxy: &Proxy, to: &Address) -> io::Result<Stream> {
     let down = |error: io::Error| down(proxy, &error);
     ask(&mut stream, proxy, to).await.map_err(down)?;
@@ -64,13 +64,13 @@ pub async fn tunnel(mut stream: Stream, proxy: &Proxy, to: &Address) -> io::Resu
         }
         if answer.len() > ANSWER_BYTES_MAX || stream.read_buf(&mut answer).await.map_err(down)? == 0
         {
-            return Err(down(io::Error::other("it does not answer in HTTP")));
+            return Err(down(io::Error::other("invalid HTTP response")));
         }
     };
     judge(&String::from_utf8_lossy(&head), proxy)?;
-    // A member does not speak until it is spoken to.
+    // The dialling side always sends first, so no data may follow the response.
     if !answer.is_empty() {
-        return Err(down(io::Error::other("it goes on behind its answer")));
+        return Err(down(io::Error::other("unexpected data after response")));
     }
     Ok(stream)
 }
@@ -85,8 +85,8 @@ async fn ask(stream: &mut Stream, proxy: &Proxy, to: &Address) -> io::Result<()>
     stream.flush().await
 }
 
-/// A proxy may say (RFC 9209) that the member's host has refused the connection, which means that
-/// the member's process is gone; no other failure means that.
+/// Checks the CONNECT response. Returns `ConnectionRefused` only if the proxy reports (RFC 9209)
+/// that the peer's host refused the connection, the only failure that proves the process is down.
 fn judge(head: &str, proxy: &Proxy) -> io::Result<()> {
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap_or_default();
@@ -104,7 +104,7 @@ fn judge(head: &str, proxy: &Proxy) -> io::Result<()> {
         true => io::ErrorKind::ConnectionRefused,
         false => io::ErrorKind::HostUnreachable,
     };
-    Err(io::Error::new(kind, format!("proxy {proxy} answers {status:?}")))
+    Err(io::Error::new(kind, format!("proxy {proxy} returned {status:?}")))
 }
 
 #[cfg(test)]
@@ -113,8 +113,8 @@ mod tests {
 
     use super::*;
 
-    /// Takes one connection, checks its request and answers it; from then on it echoes. Returns the
-    /// proxy's address.
+    /// Starts a mock proxy and returns its address. It accepts one connection, checks the request,
+    /// sends `response` and then echoes.
     async fn proxy(expected: &'static str, answer: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -179,7 +179,7 @@ mod tests {
                 "502",
             ),
             ("HTTP/1.1 407 Authenticate\r\n\r\n", HostUnreachable, "407"),
-            ("HTTP/1.1 200 OK\r\n\r\nmore", HostUnreachable, "behind its answer"),
+            ("HTTP/1.1 200 OK\r\n\r\nmore", HostUnreachable, "data after response"),
             ("SSH-2.0-x\r\n\r\n", HostUnreachable, "SSH-2.0-x"),
         ] {
             let address = proxy(REQUEST, answer).await;

@@ -1,4 +1,4 @@
-//! What members say of their care, in the words that tools and the page share.
+//! Formatting helpers for admin messages, shared by the tools and the web UI.
 
 use std::fmt;
 
@@ -10,37 +10,37 @@ use super::{
 };
 use crate::types::MemberId;
 
-/// Milliseconds that a backup may be behind before that is worth a word.
+/// Backup lag above which a problem is reported.
 const BEHIND_MAX_MS: u64 = 10_000;
 
 impl BackupStatus {
-    /// What is wrong with it. A failure that the next attempt has made up for is not.
+    /// Returns the backup's current problems. Failures resolved by a retry are not included.
     pub fn troubles(&self) -> Vec<String> {
         let is_behind = self.behind_ms > BEHIND_MAX_MS;
-        let behind = is_behind.then(|| format!("it is {} s behind", self.behind_ms / 1000));
+        let behind = is_behind.then(|| format!("uploads are {} s behind", self.behind_ms / 1000));
         let told = |about: &str, why: &String| (!why.is_empty()).then(|| format!("{about}{why}"));
         let all = [
             self.shipped.is_none().then(|| "nothing can be restored yet".to_owned()),
             behind,
             told("", &self.trouble),
-            told("the last trial restore has failed: ", &self.trial_trouble),
+            told("the last restore test failed: ", &self.trial_trouble),
         ];
         all.into_iter().flatten().chain(self.unfit.iter().cloned()).collect()
     }
 }
 
 impl HistoryIdentity {
-    /// Whether it began on data directories of its parent, so that they don't tell the two apart.
+    /// Returns true if the history reuses its parent's data directories, and thus its incarnations.
     pub fn shares_members(&self) -> bool {
         matches!(self.origin(), Origin::ForcedRecovery | Origin::DiskCopy)
     }
 
-    /// Its id, as `--history` takes it.
+    /// Returns the id in the form accepted by `--history`.
     pub fn name(&self) -> String {
         format!("{:016x}", self.id)
     }
 
-    /// How it began, such as "restore of 3f…9c at revision 17".
+    /// Describes the history's origin, such as "restore of 3f…9c at revision 17".
     pub fn beginning(&self) -> String {
         let mut text = self.origin().as_str_name().to_lowercase().replace('_', " ");
         if self.parent != 0 {
@@ -70,12 +70,12 @@ impl fmt::Display for KeyVersion {
 }
 
 impl RegionMember {
-    /// Its id, until it has told its name.
+    /// Returns the member's name, or its id if it has not published a name yet.
     pub fn shown_name(&self) -> String {
         if self.name.is_empty() { MemberId(self.id).to_string() } else { self.name.clone() }
     }
 
-    /// What it is to the cluster, in a word.
+    /// Returns `leader`, `learner` or the name of the member's role.
     pub fn standing(&self, leader: u64) -> &'static str {
         match self.role() {
             _ if self.id == leader => "leader",
@@ -86,7 +86,7 @@ impl RegionMember {
 }
 
 impl Labels {
-    /// How a member with these asks to join, without its token.
+    /// Builds a join request with these labels, leaving the token unset.
     pub fn to_join(&self, id: MemberId, name: &str, peer_urls: Vec<String>) -> JoinAsked {
         let Labels { region, zone, role } = self.clone();
         JoinAsked {

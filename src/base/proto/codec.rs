@@ -1,4 +1,4 @@
-//! How the services encode their messages: as tonic does, but short ones in one piece.
+//! A gRPC codec equivalent to tonic's, with faster encoding of small messages.
 
 use std::marker::PhantomData;
 
@@ -10,12 +10,12 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// Bytes up to which a message is put together before it is handed over. tonic's buffer costs a
-/// call for each byte of a number, and a header alone has two dozen; beyond this, the second copy
+/// Messages up to this size are encoded into a scratch buffer and then copied. tonic's buffer costs
+/// a call per varint byte, about 24 for a response header alone. Above this size the extra copy
 /// costs more.
 const SHORT_BYTES_MAX: usize = 2 << 10;
 
-/// Sends messages of type `T` and receives those of type `U`.
+/// Encodes messages of type `T` and decodes messages of type `U`.
 #[derive(Debug)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 

@@ -1,16 +1,16 @@
-//! Which state a time means. Members and the readers of a backup decide by these same rules.
+//! Resolves a point in time to a state. Members and backup readers share these rules.
 
 use super::{
     care::{Coverage, Mark},
     mark::time,
 };
 
-/// Milliseconds by which clocks may differ and still count as the same.
+/// Maximum tolerated clock skew.
 const TOLERANCE_MS: i64 = 1000;
 
 impl Coverage {
-    /// `marks` are in the order of the log, and each state lasted until the next mark. Where
-    /// entries are left out, a [`Mark::untimed`] stands for them.
+    /// Resolves `unix_ms` against `marks`, which are in log order. Each state lasts until the next
+    /// mark. Gaps in the log must be represented by a [`Mark::untimed`].
     pub fn of(marks: &[Mark], unix_ms: i64) -> Coverage {
         let (mut certain, mut bridged) = (Vec::new(), Vec::new());
         for (at, mark) in marks.iter().enumerate().filter(|(_, mark)| mark.unix_ms <= unix_ms) {
@@ -36,7 +36,7 @@ impl Coverage {
         }
     }
 
-    /// Adds what another part of the same log says of the time.
+    /// Merges in the coverage of the same time from another part of the log.
     pub fn merge(&mut self, other: Coverage) {
         self.states.extend(other.states);
         self.states.sort_by_key(|mark| mark.index);
@@ -45,10 +45,12 @@ impl Coverage {
         self.after = self.after.into_iter().chain(other.after).min_by_key(|it| it.unix_ms);
     }
 
-    /// The state at the time; with `allow_earlier`, the nearest one before it if that is not known.
+    /// Returns the state at the requested time. With `allow_earlier`, falls back to the nearest
+    /// earlier state if the time is not covered.
     ///
     /// # Errors
-    /// Says that `record`, such as "the backup", lacks it, and what it has instead.
+    /// Fails if the time is ambiguous or not covered. The message lists the alternatives and names
+    /// `source`, such as "the backup".
     pub fn state(&self, allow_earlier: bool, record: &str) -> Result<Mark, String> {
         let asked = time(self.unix_ms);
         match (self.states.as_slice(), self.before) {
@@ -57,10 +59,10 @@ impl Coverage {
             ([], before) => {
                 let nearest = match [before, self.after].map(|it| it.map(|it| time(it.unix_ms))) {
                     [Some(before), Some(after)] => format!(
-                        "; the nearest covered times are {before}, which --allow-earlier takes, and {after}"
+                        "; the nearest covered times are {before}, which --allow-earlier uses, and {after}"
                     ),
                     [Some(last), None] => {
-                        format!("; the last covered time is {last}, which --allow-earlier takes")
+                        format!("; the last covered time is {last}, which --allow-earlier uses")
                     }
                     [None, Some(first)] => format!("; the first covered time is {first}"),
                     [None, None] => String::new(),
@@ -79,17 +81,17 @@ impl Coverage {
     }
 }
 
-/// Whether the time between the last of `earlier` and the first of `later` is covered, although no
-/// single clock vouches for it.
+/// Returns true if the interval from the last of `earlier` to the first of `later` is covered, even
+/// though its ends were not read from the same clock.
 fn is_bridged(earlier: &[Mark], later: &[Mark]) -> bool {
     let (Some(last), Some(next)) = (earlier.last(), later.first()) else { return false };
     let is_ahead = |one: &Mark, of: &Mark| one.unix_ms.saturating_sub(of.unix_ms) > TOLERANCE_MS;
     let is_continuous = match (last.clock, next.clock) {
-        // Another leader, or a restart. Within one process the clock has stepped.
+        // Accept a leader change or a restart, but not a clock step within one process.
         (one, Some(other)) => one.is_none_or(|one| one.process != other.process),
         (_, None) if !is_ahead(next, last) => true,
-        // Earlier releases made marks only while entries were applied and the leader ran, and
-        // repeated a time that had been too late.
+        // Earlier releases recorded marks only while a running leader applied entries, and kept
+        // repeating a timestamp that was too far ahead.
         (None, None) => {
             let is_frozen =
                 later.iter().any(|it| it.revision > next.revision && it.unix_ms == next.unix_ms);
@@ -109,8 +111,8 @@ mod tests {
     use super::*;
     use crate::proto::care::Clock;
 
-    /// A word for each entry: its process as a letter, its second, a `'` for each step, and `?` if
-    /// the clock is not confirmed. A capital is the term of an earlier release's mark.
+    /// Parses one token per entry: a process letter, the second, a `'` per clock step, and `?` for
+    /// an unconfirmed clock. An uppercase letter is the term of an earlier release's mark.
     fn coverage(log: &str, second: i64) -> Coverage {
         let mark = |(word, index): (&str, u64)| {
             let (letter, steps) = (word.as_bytes()[0], word.matches('\'').count() as u32);

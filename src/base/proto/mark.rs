@@ -1,4 +1,4 @@
-//! Marks as entries of the log, and as times.
+//! Helpers on [`Mark`], which ties a log entry to a revision and a time.
 
 use std::{fmt, time::SystemTime};
 
@@ -8,7 +8,7 @@ use super::care::{Clock, Mark, Stamp};
 use crate::types::LogId;
 
 impl Mark {
-    /// One that only names an entry.
+    /// Creates a mark with only a log id.
     pub fn of(LogId { term, node, index }: LogId) -> Mark {
         Mark { term, node, index, ..Mark::default() }
     }
@@ -17,13 +17,13 @@ impl Mark {
         LogId { term: self.term, node: self.node, index: self.index }
     }
 
-    /// The same revision and time at another entry.
+    /// Returns a mark with the same revision and time at another entry.
     pub fn moved_to(self, LogId { term, node, index }: LogId) -> Mark {
         Mark { term, node, index, ..self }
     }
 
-    /// With the time of the command that it has moved to. One without a stamp is in the batch
-    /// before it, unless its leader, of an earlier release, has stamped none.
+    /// Updates the time from the command's stamp. An unstamped command inherits the time of its
+    /// batch, or is untimed if its leader ran an earlier release that writes no stamps.
     pub fn stamped(self, stamp: Option<&Stamp>) -> Mark {
         let Some(stamp) = stamp else {
             let is_in_batch = self.clock.is_some_and(|clock| clock.term == self.term);
@@ -38,17 +38,17 @@ impl Mark {
         }
     }
 
-    /// Its time becomes a mere position among others.
+    /// Marks the time as unreliable. It is then used only for ordering.
     pub fn untimed(self) -> Mark {
         Mark { clock: Some(Clock::default()), ..self }
     }
 
-    /// Whether its time can be relied on.
+    /// Returns true if the time is reliable.
     pub fn is_timed(&self) -> bool {
         self.clock.is_none_or(|clock| clock.is_confirmed)
     }
 
-    /// Whether both times were read from one clock, with no step in between.
+    /// Returns true if both times were read from the same clock, with no step in between.
     pub fn has_clock_of(&self, other: &Mark) -> bool {
         let (one, other) = (self.clock.unwrap_or_default(), other.clock.unwrap_or_default());
         one.process != 0 && (one.process, one.steps) == (other.process, other.steps)
@@ -61,13 +61,13 @@ impl fmt::Display for Mark {
     }
 }
 
-/// Milliseconds since 1970, by this machine's clock.
+/// Returns the local wall clock as Unix milliseconds.
 pub fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// As people give it to `--to`: `2026-12-20T14:03:07.250Z`.
+/// Formats a time in the form accepted by `--to`: `2026-12-20T14:03:07.250Z`.
 pub fn time(unix_ms: i64) -> String {
     let time = DateTime::from_timestamp_millis(unix_ms).unwrap_or_default();
     time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)

@@ -1,21 +1,21 @@
-//! What the messages about connected clusters mean.
+//! Helpers on the migration messages.
 
 use std::fmt;
 
 use super::command::{Source, Stage};
 
 impl Stage {
-    /// Whether this cluster applies the writes of its clients itself.
+    /// Returns true if this cluster applies client writes locally.
     pub fn takes_writes(self) -> bool {
         matches!(self, Stage::Watched | Stage::Moved)
     }
 
-    /// Whether the source has the newest revision, and this cluster copies from it.
+    /// Returns true if the source is authoritative and this cluster copies from it.
     pub fn follows(self) -> bool {
         matches!(self, Stage::Copying | Stage::Following | Stage::Fenced)
     }
 
-    /// The stage to return to if a switch is given up; `None` if none is under way.
+    /// Returns the stage to revert to if a cutover or rollback is aborted; `None` if not fenced.
     pub fn unfenced(self) -> Option<Stage> {
         match self {
             Stage::Fenced => Some(Stage::Following),
@@ -27,7 +27,7 @@ impl Stage {
     }
 }
 
-/// Without the key, the password, and the proxies, whose URLs may hold passwords.
+/// Omits the key, the password and the proxy URLs, which may contain passwords.
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Source").field("endpoints", &self.endpoints).finish_non_exhaustive()

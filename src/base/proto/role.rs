@@ -1,11 +1,11 @@
-//! What a member is for.
+//! Member role names.
 
 use super::command::Role;
 
 impl Role {
     pub const ALL: [Role; 3] = [Role::Voter, Role::Read, Role::Witness];
 
-    /// As `--role` has it.
+    /// Returns the name used by `--role`.
     pub fn name(self) -> &'static str {
         match self {
             Role::Voter => "voter",

@@ -1,4 +1,4 @@
-//! An event as watchers share it: held once, encoded once, sent many times.
+//! A watch event that is stored and encoded once, and shared by all watchers.
 
 use std::{
     fmt,
@@ -14,17 +14,17 @@ use prost::{
 
 use super::mvccpb::Event;
 
-/// An [`Event`] behind a counted reference, together with its encoding.
+/// A reference-counted [`Event`] with a cached encoding.
 ///
-/// Takes the place of `mvccpb.Event` in `WatchResponse`, so that a response to a thousand watchers
-/// copies bytes instead of encoding the same event a thousand times.
+/// Replaces `mvccpb.Event` in `WatchResponse`, so that fanning out to 1,000 watchers copies bytes
+/// instead of encoding the event 1,000 times.
 #[derive(Clone, Default)]
 pub struct SharedEvent(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     event: Event,
-    /// Made for the first watcher: on most members there is none.
+    /// Computed lazily, because on most members the event has no watcher.
     encoded: OnceLock<Vec<u8>>,
 }
 
@@ -70,7 +70,7 @@ impl Message for SharedEvent {
         buf: &mut impl Buf,
         ctx: DecodeContext,
     ) -> Result<(), DecodeError> {
-        // Only clients decode events, field by field; the encoding is made anew each time.
+        // Only clients decode events, so rebuilding the event for each field is acceptable.
         let mut event = self.0.event.clone();
         event.merge_field(tag, wire_type, buf, ctx)?;
         *self = SharedEvent::new(event);

@@ -1,5 +1,5 @@
-//! The list price of a request, from the request and its response alone. The server charges more
-//! where the work in the store is worth more. docs/throughput.md has both tables.
+//! The base cost of a request in request units (RU), computed from the request and response alone.
+//! The server charges more if the storage work costs more. docs/throughput.md has both tables.
 
 use std::{
     fmt,
@@ -20,35 +20,35 @@ use crate::proto::{
 };
 use crate::types::KeyRange;
 
-/// Request units, in hundredths.
+/// A cost in hundredths of an RU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Units(pub u64);
 
-/// A read of one key of up to a KiB; also the price of what names no key, or has failed.
+/// 1 RU: a point read of up to 1 KiB. Also the cost of a keyless or failed request.
 pub const ONE: Units = Units(100);
 
-/// Writing a key of up to a KiB; and changing or deleting one that is known to exist.
+/// Cost of writing up to 1 KiB to a new key, and of updating or deleting a key known to exist.
 const CREATE: u64 = 580;
 pub const REPLACE: u64 = 870;
 
-/// For each key that a list returns, and for each that is only counted.
+/// Cost per key that a range returns, and per key that it only counts.
 const LISTED: u64 = 5;
 const COUNTED: u64 = 1;
 
 const KIB: u64 = 1024;
 
-/// The list price of one operation, and the keys that it is about.
+/// The base cost of one operation, and the keys it touches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
-    /// `None` for an operation on no key, such as one on a lease.
+    /// `None` for keyless operations, such as those on leases.
     pub keys: Option<KeyRange>,
     pub units: Units,
-    /// Keys that it has deleted.
+    /// Number of keys deleted.
     pub deleted: u64,
 }
 
 impl Item {
-    /// For a key or a range as the wire has it.
+    /// Creates a cost for a key or range in wire notation.
     pub fn new(key: &Bytes, range_end: &Bytes, units: Units) -> Item {
         Item { keys: Some(KeyRange::from_wire(key.clone(), range_end.clone())), units, deleted: 0 }
     }
@@ -61,7 +61,7 @@ impl Item {
         Item::new(&request.key, &request.range_end, response.map_or(ONE, |it| range(request, it)))
     }
 
-    /// `compared` as for [`put`].
+    /// See [`put`] for `compares`.
     pub fn of_put(
         request: &PutRequest,
         compared: &[Compare],
@@ -78,13 +78,13 @@ impl Item {
         Item { deleted, ..Item::new(&request.key, &request.range_end, units) }
     }
 
-    /// Whether it may be about more than one key.
+    /// Returns true if the operation can touch more than one key.
     pub fn is_scan(&self) -> bool {
         matches!(self.keys, Some(KeyRange::Between(..) | KeyRange::From(_)))
     }
 }
 
-/// A read. Keys that the answer lacks so far cost [`listed`] on top.
+/// Returns the cost of a read. Keys streamed after `resp` are charged separately by [`listed`].
 pub fn range(request: &RangeRequest, answer: &RangeResponse) -> Units {
     let level = level(request.serializable);
     if request.range_end.is_empty() {
@@ -95,17 +95,17 @@ pub fn range(request: &RangeRequest, answer: &RangeResponse) -> Units {
     Units((ONE.0 + COUNTED * counted) * level) + keys(request.serializable, &answer.kvs)
 }
 
-/// Some keys of a list.
+/// Returns the cost of returning `kvs` from a range.
 pub fn keys(serializable: bool, kvs: &[KeyValue]) -> Units {
     listed(serializable, kvs.len(), message::encoded_len_repeated(1, kvs))
 }
 
-/// The same by their number, and their bytes as they are sent.
+/// Like [`keys`], given the key count and the encoded size.
 pub fn listed(serializable: bool, keys: usize, bytes: usize) -> Units {
     Units((LISTED * keys as u64 + ONE.0 * bytes as u64 / KIB) * level(serializable))
 }
 
-/// `compared` are the comparisons of its transaction, which may say that the key exists.
+/// Returns the cost of a put. The transaction's `compares` may show that the key already exists.
 pub fn put(request: &PutRequest, compared: &[Compare]) -> Units {
     let exists = |compare: &Compare| {
         use TargetUnion::{CreateRevision, ModRevision, Version};
@@ -119,8 +119,8 @@ pub fn put(request: &PutRequest, compared: &[Compare]) -> Units {
     Units(each * size(request.key.len() + request.value.len()))
 }
 
-/// The comparisons and operations of a transaction. Without a response, those of both branches,
-/// each at the least that it costs.
+/// Returns the costs of a transaction's comparisons and operations. Without a response, includes
+/// both branches at their minimum cost.
 pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<Item> {
     let compared = &request.compare;
     let mut items: Vec<_> =
@@ -154,12 +154,12 @@ pub fn txn(request: &TxnRequest, response: Option<&TxnResponse>) -> Vec<Item> {
     items
 }
 
-/// A response of a watch, by the bytes of its events.
+/// Returns the cost of a watch response with `bytes` of events.
 pub fn events(bytes: usize) -> Units {
     Units(ONE.0 * (bytes as u64).div_ceil(KIB))
 }
 
-/// KiB, rounded up to a power of two.
+/// Returns the size in KiB, rounded up to a power of two.
 fn size(bytes: usize) -> u64 {
     (bytes as u64).div_ceil(KIB).next_power_of_two()
 }

@@ -1,48 +1,48 @@
-//! Which member should lead: given the account, and what the leader sees of the members.
+//! Leader placement, decided from the region policy and the leader's view of member health.
 
 use std::{cmp::Reverse, time::Duration};
 
 use super::{Account, Failback};
 use crate::types::MemberId;
 
-/// How long a member must have been healthy before it is given leadership unasked: one that comes
-/// and goes would otherwise cost a change of leader each time. Also longer than an ordered switch
-/// takes from the change of leader to that of the priorities.
+/// How long a member must be healthy before an automatic leadership transfer, so that a flapping
+/// member does not cause repeated leader changes. Also exceeds the time that a planned failover
+/// takes between transferring leadership and updating the priorities.
 const STEADY: Duration = Duration::from_secs(3);
 
-/// The write region has failed when no member there could lead for this long. A member that
-/// restarts, or a cluster that starts one member after the other, changes no priorities.
+/// The write region has failed once it has had no healthy voter for this long. The delay keeps a
+/// restart, or a staggered cluster start, from changing priorities.
 const FAILED_AFTER: Duration = Duration::from_secs(10);
 
-/// A member, as its leader sees it.
+/// A member as observed by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen<'a> {
     pub id: MemberId,
-    /// Empty when it does not say.
+    /// Empty if unspecified.
     pub region: &'a str,
-    /// And holds keys: a witness should not lead.
+    /// True for voters that hold keys. A witness should not lead.
     pub votes: bool,
     pub fitness: Fitness,
 }
 
-/// Whether a member could lead: it is connected and has caught up. Since when, as far as the leader
-/// has looked.
+/// A member's health, and how long the leader has observed it. A healthy member is connected and
+/// caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fitness {
     Fit(Duration),
     Unfit(Duration),
 }
 
-/// What the leader should do.
+/// A placement decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Stay,
     Transfer(MemberId),
-    /// The write region is lost, and this one takes its place for good.
+    /// The write region has failed, and the leader's region replaces it permanently.
     BecomeWriteRegion,
 }
 
-/// What the leader should do; `members` include it.
+/// Decides whether leadership should move. `members` must include the leader.
 pub fn decide(account: &Account, members: &[Seen<'_>], leader: MemberId) -> Step {
     let here = members.iter().find(|member| member.id == leader).map_or("", |seen| seen.region);
     let own_rank = account.rank(here);
@@ -50,20 +50,20 @@ pub fn decide(account: &Account, members: &[Seen<'_>], leader: MemberId) -> Step
         if own_rank == Some(rank) {
             return stay(account, members, rank);
         }
-        // A leader without a right to lead makes way at once.
+        // A leader in an ineligible region skips the failback delay.
         let may_stay = own_rank.is_some() && account.automatic_failover;
         let wait = match account.failback {
             Failback::After(time) if rank == 0 && may_stay => time.max(STEADY),
             Failback::After(_) | Failback::Manual => STEADY,
         };
         let Some((best, fit_for)) = best(members, &location.name) else { continue };
-        // While a member of an earlier region waits for its time, no later region takes over.
+        // While a higher-priority candidate waits out its delay, no lower region takes over.
         return if fit_for >= wait { Step::Transfer(best) } else { Step::Stay };
     }
     Step::Stay
 }
 
-/// For a leader in the first region that has a member that could lead.
+/// Decides for a leader that is already in the best region with a healthy voter.
 fn stay(account: &Account, members: &[Seen<'_>], rank: usize) -> Step {
     if rank == 0 || !account.automatic_failover || account.failback != Failback::Manual {
         return Step::Stay;
@@ -73,19 +73,19 @@ fn stay(account: &Account, members: &[Seen<'_>], rank: usize) -> Step {
         Fitness::Fit(_) => Duration::ZERO,
     };
     let voters = voters_of(members, account.write_region());
-    // A region without voters can't lead, and so can't have failed.
+    // A region without voters cannot lead, so it cannot have failed.
     match voters.map(lost_for).min() {
         Some(time) if time >= FAILED_AFTER => Step::BecomeWriteRegion,
         Some(_) | None => Step::Stay,
     }
 }
 
-/// The member of a region that could take over now.
+/// Returns the best member of `region` that can take over now.
 pub fn best_of_region(members: &[Seen<'_>], region: &str) -> Option<MemberId> {
     best(members, region).map(|(id, _)| id)
 }
 
-/// The member that has been fit for the longest time; of several the one with the least id.
+/// Returns the voter that has been healthy the longest. Ties go to the lowest id.
 fn best(members: &[Seen<'_>], region: &str) -> Option<(MemberId, Duration)> {
     let fit = voters_of(members, region).filter_map(|member| match member.fitness {
         Fitness::Fit(time) => Some((member.id, time)),
@@ -101,7 +101,7 @@ fn voters_of<'a>(
     members.iter().filter(move |member| member.votes && member.region == region)
 }
 
-/// The member that should take over from a stopping leader: one of the first region that has one.
+/// Picks the transferee for a stopping leader, from the best region with a healthy voter.
 pub fn successor(account: &Account, members: &[Seen<'_>], leader: MemberId) -> Option<MemberId> {
     let others: Vec<Seen<'_>> =
         members.iter().filter(|member| member.id != leader).copied().collect();
@@ -109,8 +109,8 @@ pub fn successor(account: &Account, members: &[Seen<'_>], leader: MemberId) -> O
     online.filter_map(|location| best_of_region(&others, &location.name)).next()
 }
 
-/// Whether a member in this region may stand for election. `voters` are the regions of all voters:
-/// if none of them may, all may, since a cluster without a leader can't even be told otherwise.
+/// Returns true if a member in `region` may campaign. `voters` are the regions of all voters. If
+/// none is eligible, all are, because a leaderless cluster cannot change its policy.
 pub fn may_campaign<'a>(
     account: &Account,
     region: &str,

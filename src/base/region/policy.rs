@@ -1,17 +1,17 @@
-//! The account: the policy that all members share.
+//! The replicated region policy.
 
 use std::time::Duration;
 
 use super::Rejection;
 
-/// Which regions there are, in which order they lead, and what happens when one is lost.
+/// The cluster's regions, their leadership order, and the failover rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
-    /// Counts the changes, from 1.
+    /// Incremented on each change, starting at 1.
     pub version: u64,
-    /// By failover priority; never empty, each name once, at least one of them not offline.
+    /// Ordered by failover priority. Names are unique, and at least one location is online.
     pub locations: Vec<Location>,
-    /// Members of other regions than the write region may stand for election.
+    /// Allows members outside the write region to campaign.
     pub automatic_failover: bool,
     pub failback: Failback,
 }
@@ -19,24 +19,24 @@ pub struct Account {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
     pub name: String,
-    /// No member there leads.
+    /// Members of an offline region do not become leader.
     pub offline: bool,
 }
 
-/// What happens once a write region that was lost is back.
+/// The behaviour when a failed write region recovers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failback {
-    /// The region that has led since is the write region for good, as in Cosmos DB.
+    /// The region that took over remains the write region, as in Cosmos DB.
     Manual,
-    /// It leads again once healthy for this long: priorities never change by themselves.
+    /// The region leads again once healthy for this long. Priorities never change automatically.
     After(Duration),
 }
 
 impl Account {
-    /// The first account of a cluster, with these regions by priority.
+    /// Creates a cluster's first policy from regions in priority order.
     ///
     /// # Errors
-    /// There are no regions.
+    /// Fails if `order` is empty.
     pub fn new(order: Vec<String>) -> Result<Account, Rejection> {
         if order.is_empty() {
             return Err(Rejection::NoLocations);
@@ -50,10 +50,10 @@ impl Account {
         })
     }
 
-    /// Where the leader should be: the first region that is not offline.
+    /// Returns the first online region, which should host the leader.
     pub fn write_region(&self) -> &str {
         let online = self.locations.iter().find(|location| !location.offline);
-        // There is always one that is online; an account that has none is not made.
+        // A valid policy always has an online region.
         online.or(self.locations.first()).map_or("", |location| &location.name)
     }
 
@@ -61,16 +61,16 @@ impl Account {
         self.locations.iter().find(|location| location.name == name)
     }
 
-    /// Position among those that may lead; `None` for a region that may not, or is not known.
+    /// Returns the position among the online regions, or `None` if offline or unknown.
     pub fn rank(&self, name: &str) -> Option<usize> {
         let mut online = self.locations.iter().filter(|location| !location.offline);
         online.position(|location| location.name == name)
     }
 
-    /// With these regions by priority. Those that stay keep their offline state.
+    /// Replaces the regions with `order`. Existing regions keep their offline state.
     ///
     /// # Errors
-    /// All regions would be offline, or there are none.
+    /// Fails if `order` is empty or its first region is offline.
     pub fn with_locations(&self, order: Vec<String>) -> Result<Account, Rejection> {
         let offline = |name: &str| self.location(name).is_some_and(|location| location.offline);
         let locations = order.into_iter().map(|name| Location { offline: offline(&name), name });
@@ -82,10 +82,10 @@ impl Account {
         }
     }
 
-    /// With another order of the same regions.
+    /// Reorders the existing regions.
     ///
     /// # Errors
-    /// They are not the same, or the first one is offline.
+    /// Fails if `order` lists a different set of regions, or its first region is offline.
     pub fn with_priorities(&self, order: Vec<String>) -> Result<Account, Rejection> {
         if let Some(other) = order.iter().find(|name| self.location(name).is_none()) {
             return Err(Rejection::NotInAccount(other.clone()));
@@ -96,10 +96,10 @@ impl Account {
         self.with_locations(order)
     }
 
-    /// With this region as the write region, and the others after it in their old order.
+    /// Makes `name` the write region. The other regions keep their order.
     ///
     /// # Errors
-    /// It is not in the account, or offline.
+    /// Fails if the region is unknown or offline.
     pub fn with_write_region(&self, name: &str) -> Result<Account, Rejection> {
         let (mut locations, others) = self.split(name)?;
         if locations.iter().any(|location| location.offline) {
@@ -109,10 +109,10 @@ impl Account {
         Ok(self.next(locations))
     }
 
-    /// With this region offline and after all others.
+    /// Takes a region offline and gives it the lowest priority.
     ///
     /// # Errors
-    /// It is not in the account, or no other one is online.
+    /// Fails if the region is unknown or no other region is online.
     pub fn with_offline(&self, name: &str) -> Result<Account, Rejection> {
         let (_, mut locations) = self.split(name)?;
         if locations.iter().all(|location| location.offline) {
@@ -122,10 +122,10 @@ impl Account {
         Ok(self.next(locations))
     }
 
-    /// With this region online again, after all others that are: it does not lead again by itself.
+    /// Brings a region online after all other online regions, so it does not regain leadership.
     ///
     /// # Errors
-    /// It is not in the account.
+    /// Fails if the region is unknown.
     pub fn with_online(&self, name: &str) -> Result<Account, Rejection> {
         let (mut own, mut locations) = self.split(name)?;
         if own.iter().any(|location| !location.offline) {
@@ -137,7 +137,7 @@ impl Account {
         Ok(self.next(locations))
     }
 
-    /// With new rules, where they are given.
+    /// Updates the failover and failback rules. `None` keeps the current value.
     pub fn with_rules(&self, automatic: Option<bool>, failback: Option<Failback>) -> Account {
         Account {
             automatic_failover: automatic.unwrap_or(self.automatic_failover),
@@ -146,12 +146,12 @@ impl Account {
         }
     }
 
-    /// Whether the other one says the same, whatever its version.
+    /// Returns true if the policies are equal, ignoring their versions.
     pub fn says_the_same(&self, other: &Account) -> bool {
         Account { version: other.version, ..self.clone() } == *other
     }
 
-    /// The region by itself, and the others.
+    /// Partitions the locations into the one called `name` and the rest.
     fn split(&self, name: &str) -> Result<(Vec<Location>, Vec<Location>), Rejection> {
         let all = self.locations.iter().cloned();
         let (own, others): (Vec<_>, _) = all.partition(|location| location.name == name);

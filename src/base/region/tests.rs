@@ -1,4 +1,4 @@
-//! Accounts and which member leads by them, example by example, and what holds for all of them.
+//! Example and property tests of region policies and leader placement.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn account(order: &[&str]) -> Account {
     Account::new(order.iter().map(|name| (*name).to_owned()).collect()).unwrap()
 }
 
-/// Names by priority, with a `-` before those that are offline.
+/// Formats the regions in priority order, prefixing offline ones with `-`.
 fn shown(account: &Account) -> String {
     let show = |location: &Location| {
         format!("{}{}", if location.offline { "-" } else { "" }, location.name)
@@ -42,28 +42,28 @@ fn wrong_priorities_are_refused_in_one_sentence() {
     }
     check(
         &[(EAST, 0), (WEST, 1), (JAPAN, 1)],
-        "failover priority 1 is given to both westeurope and japaneast: each region needs one of its \
-         own, from 0 to 2",
+        "failover priority 1 is given to both westeurope and japaneast: priorities must be \
+         unique, from 0 to 2",
     );
     check(
         &[(EAST, 0), (WEST, 2)],
-        "no region has failover priority 1: they must go from 0 to 1 without a gap",
+        "no region has failover priority 1: priorities must cover 0 to 1",
     );
     check(
         &[(EAST, 1), (WEST, u32::MAX)],
-        "no region has failover priority 0: they must go from 0 to 1 without a gap",
+        "no region has failover priority 0: priorities must cover 0 to 1",
     );
-    check(&[(EAST, 0), (EAST, 1)], "region eastus is named twice");
+    check(&[(EAST, 0), (EAST, 1)], "region eastus is listed twice");
     check(
         &[("East US", 0)],
-        "\"East US\" is no name of a region: expected 1 to 63 of a-z, 0-9 and -",
+        "invalid region name \"East US\": expected 1 to 63 of a-z, 0-9 and -",
     );
     assert_eq!(in_order([(WEST, 1), (EAST, 0)]).unwrap(), [EAST, WEST]);
 }
 
 #[test]
 fn regions_must_be_where_members_stand_and_survive_the_loss_of_one() {
-    /// `l` before a region is a learner's; `?` says nothing.
+    /// In `members`, the prefix `l:` marks a learner and `?` an unspecified region.
     #[track_caller]
     fn check(locations: &[&str], stands: &[&str], words: Option<&str>) {
         let stands = stands.iter().enumerate().map(|(at, word)| Stand {
@@ -83,31 +83,31 @@ fn regions_must_be_where_members_stand_and_survive_the_loss_of_one() {
     check(
         &[EAST, "mars"],
         &[WEST, EAST, EAST],
-        Some("no member stands in region mars; members stand in: eastus, westeurope"),
+        Some("region mars has no members; known regions: eastus, westeurope"),
     );
     check(
         &[EAST],
         &["?", "?"],
-        Some("no member stands in region eastus; members stand in: none, --region says where"),
+        Some("region eastus has no members; known regions: none (see --region)"),
     );
     check(
         &[EAST, WEST],
         &[EAST, EAST, WEST],
         Some(
-            "voters stand in two regions only, eastus and westeurope: if the one with more of them \
-             is lost, so is the majority, and the other can neither lead nor write; start a voter, \
-             or a witness, in a third region",
+            "voters are in only two regions, eastus and westeurope: losing the larger one loses \
+             quorum, and the other cannot elect a leader or accept writes; start a voter or a \
+             witness in a third region",
         ),
     );
     check(
         &[EAST, WEST, JAPAN],
         &[EAST, WEST, JAPAN, "?"],
-        Some("member m3 votes and does not say where it stands: start it with --region"),
+        Some("voter m3 has no region: start it with --region"),
     );
     check(
         &[JAPAN, EAST],
         &[EAST, "l:japaneast"],
-        Some("region japaneast can't be the write region: no voter that could lead stands there"),
+        Some("region japaneast cannot be the write region: it has no voter that can lead"),
     );
 }
 
@@ -140,8 +140,8 @@ fn an_account_changes_as_cosmos_changes_it() {
     assert_eq!(refused(first.with_locations(Vec::new())), Rejection::NoLocations);
 }
 
-/// A word for each member: id, `l` for a learner, its region, and for how many seconds it has been
-/// fit (`+`) or not (`-`).
+/// Parses one `id:region:seconds` token per member. An `l` after the id marks a learner; the
+/// seconds are time spent healthy (`+`) or unhealthy (`-`).
 fn seen(words: &str) -> Vec<Seen<'_>> {
     let member = |word| {
         let mut parts = str::split(word, ':');
@@ -168,10 +168,10 @@ fn the_leader_goes_where_the_account_wants_it() {
     let manual = account(&[EAST, WEST, JAPAN]);
     check(&manual, "1:eastus:+9 2:westeurope:+9 3:japaneast:+9", Step::Stay);
     check(&manual, "1:westeurope:+9 2:eastus:+9 3:japaneast:+9", to(2));
-    // Not before it has been healthy for a while, and of two to the steadier one.
+    // Transfer only after the stability delay, and to the member healthy the longest.
     check(&manual, "1:westeurope:+9 2:eastus:+2 3:japaneast:+9", Step::Stay);
     check(&manual, "1:westeurope:+9 2:eastus:+5 3:eastus:+7 4:eastus:-9", to(3));
-    // The write region is away: the next one leads, and is the write region once it is lost.
+    // The write region is down: the next region leads, and replaces it after `FAILED_AFTER`.
     check(&manual, "1:japaneast:+99 2:eastus:-5 3:westeurope:+9", to(3));
     check(&manual, "1:westeurope:+9 2:eastus:-9 3:japaneast:+9", Step::Stay);
     check(&manual, "1:westeurope:+9 2:eastus:-10 3:japaneast:+9", Step::BecomeWriteRegion);
@@ -180,7 +180,7 @@ fn the_leader_goes_where_the_account_wants_it() {
     // Learners never lead, and a region of learners has not failed.
     check(&manual, "1:westeurope:+99 2l:eastus:+99", Step::Stay);
     check(&manual, "1:westeurope:+99 2l:eastus:-99", Step::Stay);
-    // A leader in a region that does not count hands over to the first that can lead.
+    // A leader outside the policy's regions transfers to the best region that can lead.
     check(&manual, "1:mars:+99 2:eastus:-99 3:westeurope:+99", to(3));
     check(&manual, "1:mars:+99 2:eastus:-99 3:westeurope:-99", Step::Stay);
 
@@ -228,7 +228,7 @@ fn a_leader_that_stops_hands_over_to_the_first_region_that_can() {
     assert_eq!(next(&all, "1:eastus:+9 2:eastus:-1 3:westeurope:-1"), None);
 }
 
-/// A change of an account, by names that may not be in it.
+/// A policy change, possibly with unknown region names.
 #[derive(Clone, Debug)]
 enum Change {
     WriteRegion(String),
@@ -315,7 +315,7 @@ proptest! {
                 let to = seen.iter().find(|member| member.id == to).unwrap();
                 prop_assert!(to.votes && matches!(to.fitness, Fitness::Fit(_)));
                 prop_assert!(rank(to.region) < rank(leader.region));
-                // There it stays, if nothing else happens.
+                // The placement is stable: the new leader does not transfer again.
                 prop_assert!(!matches!(decide(&account, &seen, to.id), Step::Transfer(_)));
             }
             Step::BecomeWriteRegion => {

@@ -1,22 +1,22 @@
-//! What can be wrong with the locations that are asked for.
+//! Validation of region policy changes.
 
 use std::collections::BTreeSet;
 
 use super::{Location, Rejection, is_name};
 
-/// Where a member stands.
+/// A member's region and voting status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stand<'a> {
     pub member: &'a str,
-    /// Empty when it does not say.
+    /// Empty if unspecified.
     pub region: &'a str,
     pub votes: bool,
 }
 
-/// The names by priority.
+/// Returns the region names sorted by priority.
 ///
 /// # Errors
-/// A name or a priority is there twice, a priority is missing, or a name is invalid.
+/// Fails on an invalid or duplicate name, or a duplicate or missing priority.
 pub fn in_order<'a>(
     priorities: impl IntoIterator<Item = (&'a str, u32)>,
 ) -> Result<Vec<String>, Rejection> {
@@ -31,7 +31,7 @@ pub fn in_order<'a>(
             return Err(Rejection::NamedTwice((*name).to_owned()));
         }
     }
-    // Stable, so that of two with the same priority the one that came first is named first.
+    // The sort is stable, so the error lists regions with equal priority in input order.
     all.sort_by_key(|(priority, _)| *priority);
     let most = u32::try_from(all.len()).unwrap_or(u32::MAX).saturating_sub(1);
     let mut pairs = all.iter().zip(all.iter().skip(1));
@@ -46,16 +46,17 @@ pub fn in_order<'a>(
     Ok(all.into_iter().map(|(_, name)| name.to_owned()).collect())
 }
 
-/// Whether a cluster whose members are in these places can have these regions.
+/// Validates `locations` against the regions of the members.
 ///
 /// # Errors
-/// See [`Rejection`]: a region has no member, or the loss of one would stop the others anyhow.
+/// Fails if a region has no member, a voter has no region, or the voters span exactly 2 regions,
+/// where losing one can lose quorum.
 pub fn check_locations(locations: &[Location], stands: &[Stand<'_>]) -> Result<(), Rejection> {
     let known: BTreeSet<&str> =
         stands.iter().map(|stand| stand.region).filter(|region| !region.is_empty()).collect();
     if let Some(other) = locations.iter().find(|location| !known.contains(location.name.as_str())) {
         let known = known.into_iter().collect::<Vec<_>>().join(", ");
-        let known = if known.is_empty() { "none, --region says where".to_owned() } else { known };
+        let known = if known.is_empty() { "none (see --region)".to_owned() } else { known };
         return Err(Rejection::UnknownRegion { name: other.name.clone(), known });
     }
     let voters = || stands.iter().filter(|stand| stand.votes);
@@ -70,11 +71,10 @@ pub fn check_locations(locations: &[Location], stands: &[Stand<'_>]) -> Result<(
     Ok(())
 }
 
-/// Whether a member could lead in this region, where the leader should be. `stands` must not have
-/// members that hold no keys.
+/// Checks that region `name` can host the leader. `members` must exclude witnesses.
 ///
 /// # Errors
-/// No voter stands there.
+/// Fails if the region has no voter.
 pub fn check_write_region(name: &str, stands: &[Stand<'_>]) -> Result<(), Rejection> {
     match stands.iter().any(|stand| stand.votes && stand.region == name) {
         true => Ok(()),

@@ -1,4 +1,4 @@
-//! The account as a message, on the wire and on disk.
+//! Protobuf conversion of the region policy, for both the wire and the disk.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::proto::region as wire;
 
 impl Account {
     /// # Errors
-    /// The message is not a valid account.
+    /// Fails if the message is not a valid policy.
     pub fn from_wire(message: &wire::Account) -> Result<Account, Rejection> {
         let priorities = message.locations.iter();
         let priorities = priorities.map(|location| {

@@ -1,21 +1,21 @@
-//! A watch channel whose readers hold no lock. (Watches of keys are the server's `watch` module.)
+//! A watch channel whose readers hold no lock. Unrelated to the server's key `watch` module.
 //!
-//! The guard of `tokio::sync::watch` is a read lock, and as a temporary it lives to the end of its
-//! statement. A second read in that statement deadlocks as soon as a writer arrives in between.
-//! Here a reader gets a snapshot, and a writer copies the value if a snapshot of it is still in
-//! use. Only the closure of a modification runs under the lock; it must not use its own channel.
+//! The guard returned by `tokio::sync::watch` is a read lock, and as a temporary it lives until the
+//! end of the statement. A second read in that statement deadlocks if a writer arrives in between.
+//! This wrapper gives readers a snapshot and copies on write if a snapshot is still alive. Only the
+//! closure passed to a modification runs under the lock; it must not use the same channel.
 
 use std::{ops::Deref, sync::Arc};
 
 use tokio::sync::watch::{self, error::RecvError};
 
-/// A channel with its initial value, which counts as seen.
+/// Creates a channel. The initial value is marked as seen.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = watch::channel(Arc::new(value));
     (Sender(sender), Receiver(receiver))
 }
 
-/// The value at the time of a read. It is not `Clone`, so `clone` copies the value.
+/// The value at the time of a read. Deliberately not `Clone`, so that `clone` copies the value.
 #[derive(Debug)]
 pub struct Snapshot<T>(Arc<T>);
 
@@ -27,7 +27,7 @@ impl<T> Deref for Snapshot<T> {
     }
 }
 
-/// Sets the value, with or without receivers.
+/// The sending half. Updates succeed even if there are no receivers.
 #[derive(Debug, Default)]
 pub struct Sender<T>(watch::Sender<Arc<T>>);
 
@@ -38,17 +38,17 @@ impl<T> Clone for Sender<T> {
 }
 
 impl<T> Sender<T> {
-    /// A channel without receivers.
+    /// Creates a channel without receivers.
     pub fn new(value: T) -> Sender<T> {
         channel(value).0
     }
 
-    /// A receiver that has seen the current value.
+    /// Creates a receiver with the current value marked as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         Receiver(self.0.subscribe())
     }
 
-    /// The current value.
+    /// Returns the current value.
     pub fn borrow(&self) -> Snapshot<T> {
         Snapshot(self.0.borrow().clone())
     }
@@ -65,13 +65,13 @@ impl<T: Clone> Sender<T> {
         self.0.send_modify(|value| modify(Arc::make_mut(value)));
     }
 
-    /// The same, but notifies only if `modify` returns true, and returns whether it did.
+    /// Like [`Self::send_modify`], but notifies only if `modify` returns true. Returns that result.
     pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         self.0.send_if_modified(|value| modify(Arc::make_mut(value)))
     }
 }
 
-/// Reads the value, and waits for changes.
+/// The receiving half.
 #[derive(Debug)]
 pub struct Receiver<T>(watch::Receiver<Arc<T>>);
 
@@ -82,20 +82,20 @@ impl<T> Clone for Receiver<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The current value.
+    /// Returns the current value.
     pub fn borrow(&self) -> Snapshot<T> {
         Snapshot(self.0.borrow().clone())
     }
 
-    /// The current value, which is marked as seen.
+    /// Returns the current value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Snapshot<T> {
         Snapshot(self.0.borrow_and_update().clone())
     }
 
-    /// Whether the current value has not been seen.
+    /// Returns true if the current value is unseen.
     ///
     /// # Errors
-    /// All senders have been dropped.
+    /// Fails if all senders have been dropped.
     pub fn has_changed(&self) -> Result<bool, RecvError> {
         self.0.has_changed()
     }
@@ -110,18 +110,18 @@ impl<T> Receiver<T> {
         self.0.mark_unchanged();
     }
 
-    /// Waits for a value that has not been seen, and marks it as seen.
+    /// Waits for an unseen value and marks it as seen.
     ///
     /// # Errors
-    /// All senders have been dropped, and the last value has been seen.
+    /// Fails if all senders have been dropped and the last value has been seen.
     pub async fn changed(&mut self) -> Result<(), RecvError> {
         self.0.changed().await
     }
 
-    /// Waits for a value that satisfies `condition`, beginning with the current one.
+    /// Waits for a value that satisfies `condition`, starting with the current one.
     ///
     /// # Errors
-    /// All senders have been dropped, and the last value does not satisfy it.
+    /// Fails if all senders have been dropped and the last value does not satisfy `condition`.
     pub async fn wait_for(
         &mut self,
         mut condition: impl FnMut(&T) -> bool,

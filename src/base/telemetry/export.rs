@@ -1,7 +1,7 @@
-//! Sending traces to a collector, by OTLP over gRPC.
+//! Trace export to a collector over OTLP/gRPC.
 //!
-//! Spans that have ended wait in a queue for a thread that has nothing else to do; what the queue
-//! has no room for is dropped. So a collector that is slow or down costs traces and nothing else.
+//! Finished spans are queued for a dedicated thread and dropped if the queue is full, so a slow or
+//! unreachable collector only loses traces.
 
 use std::{
     io,
@@ -29,20 +29,19 @@ use tracing_subscriber::{Layer, filter::Targets, registry::LookupSpan};
 
 use super::traces::{TARGET, switch_on};
 
-/// Spans that wait to be sent, a few hundred bytes each. As many as in etcd.
+/// Maximum number of queued spans, as in etcd. Each takes a few hundred bytes.
 const QUEUE_MAX: usize = 2048;
 
-/// Spans sent with one request.
+/// Maximum number of spans per export request.
 const BATCH_MAX: usize = 512;
 
-/// How long a request to the collector may take, with its repetitions; new spans wait in the queue
-/// meanwhile.
+/// Timeout of one export, including retries. New spans are queued meanwhile.
 const EXPORT_MAX: Duration = Duration::from_secs(10);
 
-/// How long a member that stops waits for its last spans to be sent.
+/// Timeout for flushing the remaining spans at shutdown.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 
-/// What traces say of where they come from, and where they go.
+/// The collector address and the resource attributes of exported traces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Destination {
     /// Host and port.
@@ -53,7 +52,7 @@ pub struct Destination {
     pub member: String,
 }
 
-/// Traces cannot be sent at all.
+/// An error creating the exporter.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     #[error("{0}")]
@@ -62,15 +61,15 @@ pub enum ExportError {
     Address(#[from] ExporterBuildError),
 }
 
-/// The way to a collector. Clones share it.
+/// A trace exporter. Cheap to clone.
 #[derive(Clone)]
 pub struct Exporter(SdkTracerProvider);
 
 impl Exporter {
-    /// Does not connect yet: the collector may start later, and go and come again.
+    /// Creates an exporter that connects lazily, so the collector may start later or restart.
     ///
     /// # Errors
-    /// The address is malformed.
+    /// Fails if the address is malformed.
     pub fn new(to: Destination) -> Result<Exporter, ExportError> {
         let sending = Sending::new(&to.address)?;
         let batches = BatchConfigBuilder::default()
@@ -81,13 +80,13 @@ impl Exporter {
         let provider = SdkTracerProvider::builder()
             .with_span_processor(processor)
             .with_resource(resource(to))
-            // Whether a trace is recorded is decided before its first span is made.
+            // The sampling decision is made before the root span is created.
             .with_sampler(Sampler::AlwaysOn)
             .build();
         Ok(Exporter(provider))
     }
 
-    /// Takes the spans of traces, and nothing else, out of what reaches a subscriber.
+    /// Returns a subscriber layer that exports only spans with the trace target.
     pub(super) fn layer<S>(&self) -> impl Layer<S> + use<S>
     where
         S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
@@ -103,10 +102,9 @@ impl Exporter {
             .with_filter(Targets::new().with_target(TARGET, LevelFilter::INFO))
     }
 
-    /// Sends what is waiting, as far as a short time allows, and blocks its thread meanwhile. Spans
-    /// that end later are not sent.
+    /// Flushes queued spans, blocking for at most `FLUSH_TIMEOUT`. Later spans are dropped.
     pub fn stop(self) {
-        // Whether or not the last spans were sent, the process ends.
+        // The process exits regardless of the result.
         let _ = self.0.shutdown_with_timeout(FLUSH_MAX);
     }
 }
@@ -121,11 +119,11 @@ fn resource(to: Destination) -> Resource {
         .build()
 }
 
-/// Sends on the thread that calls it, and logs once when that fails and once when it works again.
+/// Exports on the calling thread. Logs only transitions between failure and success.
 #[derive(Debug)]
 struct Sending {
     inner: SpanExporter,
-    /// For the connection alone, so that nothing on it can touch the server's own runtime.
+    /// A dedicated runtime, which isolates the collector connection from the server.
     runtime: Arc<Runtime>,
     is_failing: AtomicBool,
 }
@@ -150,8 +148,8 @@ impl Sending {
             return;
         }
         match outcome {
-            Ok(()) => info!("traces are sent again"),
-            Err(error) => warn!(%error, "traces cannot be sent, and are dropped until they can"),
+            Ok(()) => info!("trace export recovered"),
+            Err(error) => warn!(%error, "failed to export traces; dropping them until export recovers"),
         }
     }
 }

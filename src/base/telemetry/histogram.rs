@@ -1,4 +1,4 @@
-//! Counts values by their size, without locks: it is done for every entry of the log.
+//! A lock-free Prometheus histogram, cheap enough to update for every log entry.
 
 use std::{
     fmt,
@@ -14,13 +14,13 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric},
 };
 
-/// Clones count together.
+/// A histogram handle. Clones update the same buckets.
 #[derive(Clone, Debug)]
 pub struct Histogram(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// Upper bounds of the buckets, growing; what is above the last has a bucket of its own.
+    /// Ascending upper bounds of the buckets, ending with infinity.
     bounds: Vec<f64>,
     counts: Vec<AtomicU64>,
     /// Bits of an `f64`.
@@ -35,12 +35,12 @@ impl Histogram {
         Histogram(Arc::new(Inner { bounds, counts, sum: AtomicU64::new(0f64.to_bits()) }))
     }
 
-    /// Buckets that are each twice as large as the one before, as nearly all of etcd's are.
+    /// Creates `count` exponential buckets with factor 2, like nearly all of etcd's histograms.
     pub fn doubling(first: f64, count: i32) -> Histogram {
         Histogram::new((0..count).map(|power| first * 2f64.powi(power)))
     }
 
-    /// In seconds.
+    /// Records a duration in seconds.
     pub fn observe(&self, took: Duration) {
         self.add(took.as_secs_f64());
     }
@@ -49,8 +49,8 @@ impl Histogram {
         self.add_many(value, 1);
     }
 
-    /// Adds the same value this many times.
-    #[expect(clippy::cast_precision_loss, reason = "nobody counts 2^52 at once")]
+    /// Records `value` the given number of times.
+    #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
     pub fn add_many(&self, value: f64, times: u64) {
         let inner = &*self.0;
         let bucket = inner.bounds.partition_point(|bound| *bound < value);
@@ -58,7 +58,7 @@ impl Histogram {
         inner.counts[bucket].fetch_add(times, Ordering::Relaxed);
         let total = value * times as f64;
         let more = |bits: u64| Some((f64::from_bits(bits) + total).to_bits());
-        // It always gives a value, so this cannot fail.
+        // Cannot fail: the closure always returns `Some`.
         let _ = inner.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 

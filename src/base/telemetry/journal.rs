@@ -1,15 +1,14 @@
-//! systemd's journal, by its own protocol: one datagram a line.
+//! Log output to the systemd journal over its native protocol, one datagram per line.
 
 use std::{io, os::unix::net::UnixDatagram, path::Path};
 
 use serde_json::Value;
 
-/// As the journal knows this program.
+/// The `SYSLOG_IDENTIFIER` of all messages.
 const PROGRAM: &str = "orrery";
 
 pub(super) struct Journal {
     socket: UnixDatagram,
-    /// This program's name.
     identifier: String,
 }
 
@@ -23,12 +22,12 @@ impl Journal {
     fn connect(path: &Path) -> io::Result<Journal> {
         let socket = UnixDatagram::unbound()?;
         socket.connect(path)?;
-        // A journal that is stuck must not stop a member.
+        // A stalled journal must not block the member.
         socket.set_nonblocking(true)?;
         Ok(Journal { socket, identifier: PROGRAM.to_owned() })
     }
 
-    /// A line that is too long for a datagram, or that the journal has no room for, is an error.
+    /// Sends a line. Fails if it exceeds the datagram size or the socket buffer is full.
     pub(super) fn send(&self, level: &str, line: &[u8]) -> io::Result<()> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let mut message = Vec::with_capacity(line.len() + 128);
@@ -40,14 +39,14 @@ impl Journal {
     }
 }
 
-/// The folder of the line's caller; empty for a line that is not JSON.
+/// Returns the directory part of the line's `caller`, or an empty string if the line is not JSON.
 fn package(line: &[u8]) -> String {
     let parsed = serde_json::from_slice::<Value>(line).unwrap_or_default();
     let caller = parsed["caller"].as_str().unwrap_or_default();
     caller.split('/').next().unwrap_or_default().to_owned()
 }
 
-/// Values with line feeds come with their length.
+/// Appends a field. Values that contain newlines are length-prefixed.
 fn field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
     message.extend(name.as_bytes());
     if value.contains(&b'\n') {
@@ -60,7 +59,7 @@ fn field(message: &mut Vec<u8>, name: &str, value: &[u8]) {
     message.push(b'\n');
 }
 
-/// syslog's number for a level.
+/// Returns the syslog priority of a level.
 fn priority(level: &str) -> &'static str {
     match level {
         "debug" => "7",

@@ -1,4 +1,5 @@
-//! A log line: `{"level":…,"ts":…,"caller":…,"msg":…, fields…}`, or one for a console.
+//! Log line formatting that matches etcd's zap logger: JSON (`{"level":…,"ts":…,"caller":…,"msg":…,
+//! fields…}`) or console.
 
 use std::{fmt, path::Path};
 
@@ -49,7 +50,7 @@ where
     }
 }
 
-/// The line with its line feed.
+/// Formats a log line, including the trailing newline.
 pub(super) fn line(
     format: Format,
     level: &str,
@@ -82,18 +83,18 @@ pub(super) fn line(
     line
 }
 
-/// The time of a line that is written now.
+/// Returns the current time as a log timestamp.
 pub fn now() -> String {
     written(Some(std::time::SystemTime::now()))
 }
 
-/// In UTC with microseconds: `2026-01-02T15:04:05.999999Z`. `None` is written as 1970.
+/// Formats a time in UTC with microseconds: `2026-01-02T15:04:05.999999Z`. `None` is 1970.
 pub(super) fn written(time: Option<std::time::SystemTime>) -> String {
     let time = time.unwrap_or(std::time::SystemTime::UNIX_EPOCH);
     DateTime::<Utc>::from(time).format("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
-/// File and line as zap has them: the last folder, the file, the line.
+/// Formats a source location like zap: `dir/file:line`.
 pub(super) fn caller(file: &str, line: u32) -> String {
     let path = Path::new(file);
     let name =
@@ -120,7 +121,7 @@ struct Fields {
     others: Map<String, Value>,
 }
 
-/// Names that the line itself has; a field of that name gets an underscore.
+/// Keys used by the line itself. A field with such a name gets an underscore suffix.
 const OWN: [&str; 4] = ["level", "ts", "caller", "msg"];
 
 impl Fields {
@@ -135,7 +136,7 @@ impl Fields {
             name if OWN.contains(&name) => {
                 self.others.insert(format!("{name}_"), value);
             }
-            // zap's names have dashes where Rust's have underscores.
+            // etcd's field names use dashes instead of underscores.
             name => {
                 self.others.insert(name.replace('_', "-"), value);
             }

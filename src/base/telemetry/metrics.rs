@@ -1,8 +1,8 @@
-//! What this process has done, counted where it is done, under the names of etcd's metrics.
+//! Prometheus metrics, named as in etcd.
 //!
-//! There is one for the process, as there is one log: code that does something counts it here, and
-//! `/metrics` shows it. Counting is a few additions without a lock, and sets of labels are looked
-//! up when a connection or a method comes into being, not when it is used.
+//! Metrics are process-wide, like the logger: code records them at the source, and `/metrics`
+//! serves them. Updates are lock-free. Label sets are resolved once per connection or method, not
+//! on every use.
 
 mod backup;
 mod migration;
@@ -31,7 +31,7 @@ use self::{
 pub use self::{peers::Peer, rate_limit::TenantMeters};
 use super::Histogram;
 
-/// The counters of this process.
+/// The process-wide metrics.
 pub static METERS: LazyLock<Meters> = LazyLock::new(Meters::default);
 
 type Labels = Vec<(&'static str, String)>;
@@ -89,19 +89,19 @@ impl Meters {
     }
 }
 
-/// From one millisecond on.
+/// Returns a latency histogram with buckets from 1 ms.
 fn from_1_ms() -> Histogram {
     Histogram::doubling(0.001, 14)
 }
 
-/// The log's files, and the one write that applying a batch ends with.
+/// Metrics for Raft log I/O and for the backend write that ends each apply batch.
 pub struct Disk {
     pub log_sync: Histogram,
     pub log_write: Histogram,
-    /// A gauge in etcd, too.
+    /// A gauge, to match etcd.
     pub log_bytes: Gauge,
     pub commit: Histogram,
-    /// Making a snapshot for a client.
+    /// Time to create a snapshot for a client.
     pub snapshot: Histogram,
 }
 
@@ -133,14 +133,14 @@ impl Disk {
     }
 }
 
-/// What entries of the log did to keys, and reads of keys.
+/// Metrics for key-value operations.
 pub struct Keys {
     pub puts: Counter,
     pub deletes: Counter,
     pub ranges: Counter,
-    /// Entries that did more than one thing.
+    /// Entries that performed more than one operation.
     pub txns: Counter,
-    /// Bytes of keys and values put; a gauge in etcd, too.
+    /// Total size of the keys and values put. A gauge, to match etcd.
     pub put_bytes: Gauge,
     pub hash: Histogram,
     pub hash_kv: Histogram,
@@ -176,14 +176,14 @@ impl Keys {
     }
 }
 
-/// Removing what was compacted.
+/// Metrics for the removal of compacted revisions.
 pub struct Compaction {
     pub keys: Counter,
-    /// Milliseconds.
+    /// Duration of a whole compaction, in milliseconds.
     pub total: Histogram,
-    /// Milliseconds of one step, during which nothing else waits here.
+    /// Duration of one step, in milliseconds. A step does not pause other work.
     pub step: Histogram,
-    /// When the last one ended, in seconds since the epoch.
+    /// End of the last compaction, in Unix seconds.
     pub last: Gauge,
 }
 
@@ -217,7 +217,7 @@ pub struct Leases {
     pub revoked: Counter,
     pub renewed: Counter,
     pub expired: Counter,
-    /// Granted seconds.
+    /// Granted TTLs, in seconds.
     pub ttl: Histogram,
 }
 
@@ -258,7 +258,7 @@ pub struct Watch {
     sent_progress: Histogram,
 }
 
-/// What a response on a watch stream says.
+/// The type of a watch response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Watched {
     Events(u32),
@@ -281,13 +281,13 @@ impl Default for Watch {
 }
 
 impl Watch {
-    /// A stream that ended because the client's side of it did; rare enough to look up its labels.
+    /// Counts a stream that failed on receive. Rare enough to resolve the labels each time.
     pub fn stream_failed(&self, api: &str) {
         let labels = vec![("Type", "receive".to_owned()), ("API", api.to_owned())];
         self.failures.get_or_create_owned(&labels).inc();
     }
 
-    /// A connection took this long to take a response.
+    /// Records how long the connection took to accept a response.
     pub fn sent(&self, what: Watched, took: Duration) {
         match what {
             Watched::Events(events) => {
@@ -317,7 +317,7 @@ impl Watch {
     }
 }
 
-/// The member as one of a group.
+/// Metrics for heartbeats and learner promotion.
 #[derive(Default)]
 pub struct Raft {
     pub heartbeat_failures: Counter,
@@ -347,7 +347,7 @@ mod tests {
 
     use super::*;
 
-    /// The members of a running cluster show the rest, which a test of its own compares.
+    /// Common metrics are covered by a separate test against a running cluster.
     #[test]
     fn what_happens_seldom_is_counted_under_etcds_names() {
         let meters = Meters::default();

@@ -1,4 +1,5 @@
-//! A log file that is replaced when it is full, by the rules of lumberjack, which etcd uses.
+//! Size-based log rotation. Hand-written so that file naming, retention and compression behave
+//! exactly as in lumberjack, the Go library that etcd uses.
 
 use std::{
     fs::{self, File},
@@ -12,7 +13,7 @@ use flate2::{Compression, write::GzEncoder};
 use super::Rotation;
 use crate::permissions::{create_log_dir, open_log};
 
-/// Between the file's name and its extension: when it was replaced.
+/// Format of the rotation time, inserted between the file's stem and its extension.
 const STAMP: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 const COMPRESSED: &str = ".gz";
@@ -25,7 +26,7 @@ pub(super) struct Rotated {
 }
 
 impl Rotated {
-    /// Goes on where the file ends.
+    /// Opens the file for appending.
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotated> {
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
             create_log_dir(folder)?;
@@ -35,7 +36,7 @@ impl Rotated {
         Ok(Rotated { path: path.to_owned(), rotation, file, size })
     }
 
-    /// Writes one line, to a new file if it does not fit into this one.
+    /// Writes one line, rotating first if it would exceed the size limit.
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let length = line.len() as u64;
         if self.size > 0 && self.size + length > self.rotation.max_bytes {
@@ -52,9 +53,9 @@ impl Rotated {
         self.file = open_log(&self.path)?;
         self.size = 0;
         let (path, rotation) = (self.path.clone(), self.rotation);
-        // Compressing takes a while, and logging does not wait for it.
+        // Compression is slow, so clean up in the background.
         let tidy = move || {
-            // What is left over is tried again with the next file.
+            // Failures are retried at the next rotation.
             let _ = tidy(&path, rotation, Utc::now());
         };
         std::thread::Builder::new().name("log-backups".to_owned()).spawn(tidy).map(drop)
@@ -71,20 +72,20 @@ impl Rotated {
     }
 }
 
-/// Name and extension, the latter with its dot.
+/// Returns the file's stem and its extension, including the dot.
 fn split(path: &Path) -> (String, String) {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let extension = path.extension().map(|it| format!(".{}", it.to_string_lossy()));
     (stem, extension.unwrap_or_default())
 }
 
-/// A replaced file.
+/// A rotated file.
 struct Backup {
     path: PathBuf,
     replaced: NaiveDateTime,
 }
 
-/// Removes backups that are too many or too old, and compresses the others.
+/// Removes backups beyond the count or age limit, and compresses the rest if configured.
 fn tidy(path: &Path, rotation: Rotation, now: DateTime<Utc>) -> io::Result<()> {
     let mut backups = backups(path)?;
     backups.sort_by_key(|backup| std::cmp::Reverse(backup.replaced));
@@ -126,7 +127,7 @@ fn is_compressed(path: &Path) -> bool {
     path.to_string_lossy().ends_with(COMPRESSED)
 }
 
-/// Writes the compressed file next to the original, and then removes that.
+/// Replaces a file with its gzip-compressed copy.
 fn compress(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(COMPRESSED);
@@ -140,7 +141,7 @@ fn compress(path: &Path) -> io::Result<()> {
     match written {
         Ok(()) => fs::remove_file(path),
         Err(error) => {
-            let _ = fs::remove_file(&name); // half of it is of no use
+            let _ = fs::remove_file(&name); // discard the partial output
             Err(error)
         }
     }
@@ -218,6 +219,6 @@ mod tests {
         flate2::read::GzDecoder::new(compressed).read_to_string(&mut text).unwrap();
         assert_eq!(text, "x");
         tidy(&path, few, now.and_utc()).unwrap();
-        assert_eq!(names(dir.path()), left, "what is compressed stays as it is");
+        assert_eq!(names(dir.path()), left, "compressed files must be unchanged");
     }
 }

@@ -1,4 +1,4 @@
-//! Where log lines go.
+//! Log outputs.
 
 use std::{
     fs::File,
@@ -14,20 +14,19 @@ use crate::permissions::open_log;
 
 use super::{Options, Output, journal::Journal, line, rotate::Rotated};
 
-/// All outputs of a process. Each line goes to each of them; one that fails does not keep it from
-/// the others.
+/// The process's log outputs. Every line goes to all of them, even if some fail.
 pub(super) struct Sinks(Vec<Sink>);
 
 enum Sink {
     Stderr,
     Stdout,
     Journal(Journal),
-    /// Opened to append, so that each line is written where the file ends.
+    /// Opened in append mode.
     File(File),
     Rotated(Mutex<Rotated>),
 }
 
-/// An output that cannot be opened, in zap's words.
+/// An error opening an output. The message matches zap's.
 #[derive(Debug, thiserror::Error)]
 #[error("open sink {path:?}: open {}: {error}", .path.display())]
 pub struct OpenError {
@@ -37,7 +36,7 @@ pub struct OpenError {
 
 impl Sinks {
     /// # Errors
-    /// Names the file that cannot be opened.
+    /// Fails if an output cannot be opened.
     pub(super) fn open(options: &Options) -> Result<Sinks, OpenError> {
         let open = |output: &Output| match output {
             Output::Stderr => Ok(Sink::Stderr),
@@ -54,14 +53,14 @@ impl Sinks {
         options.outputs.iter().map(open).collect::<Result<_, _>>().map(Sinks)
     }
 
-    /// Standard error alone: before the options are known.
+    /// Returns a stderr-only output, for use before the options are parsed.
     pub(super) fn stderr() -> Sinks {
         Sinks(vec![Sink::Stderr])
     }
 
     pub(super) fn write(&self, level: &str, line: &[u8]) {
         for sink in &self.0 {
-            // There is nowhere to report that logging fails.
+            // Logging errors cannot be reported anywhere.
             let _ = match sink {
                 Sink::Stderr => io::stderr().lock().write_all(line),
                 Sink::Stdout => io::stdout().lock().write_all(line),
@@ -69,7 +68,7 @@ impl Sinks {
                     journal.send(level, line).or_else(|_| io::stderr().lock().write_all(line))
                 }
                 Sink::File(file) => (&*file).write_all(line),
-                // The worst that a panic there leaves is a line half written.
+                // Ignore poisoning: at worst, a panic leaves a partial line.
                 Sink::Rotated(file) => {
                     file.lock().unwrap_or_else(PoisonError::into_inner).write(line)
                 }
@@ -82,7 +81,7 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> OpenError {
     |error| OpenError { path: path.to_owned(), error }
 }
 
-/// Takes the lines of one level; the subscriber gives each in one piece.
+/// Writes lines at one level. The subscriber passes each line in a single call.
 pub(super) struct Leveled<'a> {
     sinks: &'a Sinks,
     level: &'static str,
@@ -99,7 +98,7 @@ impl Write for Leveled<'_> {
     }
 }
 
-/// The outputs as the subscriber takes them.
+/// Adapts [`Sinks`] to the subscriber's `MakeWriter`.
 pub(super) struct Shared(pub Arc<Sinks>);
 
 impl<'a> MakeWriter<'a> for Shared {

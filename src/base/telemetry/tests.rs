@@ -1,4 +1,4 @@
-//! The shape of a log line.
+//! Tests of log formatting, filtering and the panic hook.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,7 +20,7 @@ impl std::io::Write for Lines {
     }
 }
 
-/// What `log` writes at that level, line by line.
+/// Runs `log` at `level` and returns the lines it wrote.
 fn written(level: Level, log: impl FnOnce()) -> Vec<String> {
     let lines = Lines::default();
     let writer = lines.clone();
@@ -129,7 +129,7 @@ fn callers_are_the_last_folder_and_the_file() {
     assert_eq!(line::caller("/a/h2-0.4/src/codec/mod.rs", 7), "codec/mod.rs:7");
 }
 
-/// Runs this test again in a process of its own, which panics on another thread.
+/// Re-runs this test in a child process that panics on another thread.
 #[test]
 fn a_panic_anywhere_is_a_fatal_line_and_ends_the_process() {
     const CHILD: &str = "ORRERY_TEST_PANICS";
@@ -141,7 +141,7 @@ fn a_panic_anywhere_is_a_fatal_line_and_ends_the_process() {
         println!("still there");
         return;
     }
-    let name = "telemetry::tests::a_panic_anywhere_is_a_fatal_line_and_ends_the_process";
+    let name = "telemetry::tests::panic_logs_fatal_and_aborts";
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", name, "--nocapture"])
         .env(CHILD, "1")

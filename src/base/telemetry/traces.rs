@@ -1,10 +1,8 @@
-//! Spans of the requests whose traces are recorded, and their way from task to task and from
-//! member to member.
+//! Span creation and trace context propagation across tasks and members.
 //!
-//! Whether a trace is recorded is decided once, where its request comes in ([`request`]), before
-//! any span is made. From there on a task has the span that it works for as its current one, and
-//! what is handed to another task or member comes with a [`TraceContext`]. Everything here does
-//! nothing, after one look at a flag, in a process that sends no traces.
+//! The sampling decision is made once, when a request arrives ([`request_span`]), before any span
+//! exists. Within a task the trace follows the current span; work passed to another task or member
+//! carries a [`TraceContext`]. With tracing disabled, each call costs one flag check.
 
 use std::{
     str::FromStr,
@@ -21,32 +19,32 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 use crate::types::TraceContext;
 
-/// Spans of this target are exported, and no line of the log is made of them.
+/// Spans with this target are exported and never logged.
 pub(super) const TARGET: &str = "trace";
 
-/// One for the process, like the subscriber that it stands for.
+/// Process-wide, like the subscriber.
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn switch_on() {
     IS_ON.store(true, Ordering::Relaxed);
 }
 
-/// Whether this process sends traces.
+/// Returns true if this process exports traces.
 #[inline]
 pub fn is_on() -> bool {
     IS_ON.load(Ordering::Relaxed)
 }
 
-/// What a span stands for, in OpenTelemetry's words.
+/// The OpenTelemetry span kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Internal,
-    /// Sends a request and waits for the answer.
+    /// Sends a request and waits for the response.
     Client,
 }
 
-/// Begins the trace of a request, or goes on with its caller's; `None` when it is not recorded. The
-/// caller decides; of requests without a trace, `rate` in a million are recorded.
+/// Starts a request's span, or returns `None` if it is not sampled. A caller's trace is continued
+/// with its sampling decision; other requests are sampled at `rate` per million.
 pub fn request(name: &str, headers: &HeaderMap, rate: u32) -> Option<Span> {
     let parent = caller(headers);
     let is_recorded = match &parent {
@@ -65,13 +63,13 @@ pub fn request(name: &str, headers: &HeaderMap, rate: u32) -> Option<Span> {
     Some(span)
 }
 
-/// The rate at which every trace is recorded.
+/// The sampling rate that records every trace.
 pub const RATE_OF_ALL: u32 = 1_000_000;
 
 fn caller(headers: &HeaderMap) -> Option<SpanContext> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let (trace, span, flags) = traceparent(text("traceparent")?)?;
-    // What is wrong with `tracestate` says nothing about `traceparent`.
+    // An invalid `tracestate` does not invalidate `traceparent`.
     let state = text("tracestate").and_then(|state| TraceState::from_str(state).ok());
     let (trace, span) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
     let flags = TraceFlags::new(flags) & TraceFlags::SAMPLED;
@@ -79,7 +77,7 @@ fn caller(headers: &HeaderMap) -> Option<SpanContext> {
     caller.is_valid().then_some(caller)
 }
 
-/// Trace, span and flags in a header as W3C's recommendation has it. Later versions may add fields.
+/// Parses a W3C `traceparent` into trace id, span id and flags. Later versions may add fields.
 fn traceparent(text: &str) -> Option<([u8; 16], [u8; 8], u8)> {
     let mut parts = text.split('-');
     let [version] = hex(parts.next()?)?;
@@ -92,10 +90,10 @@ fn traceparent(text: &str) -> Option<([u8; 16], [u8; 8], u8)> {
     }
 }
 
-/// Sampled, and random.
+/// The flags defined in version 0: sampled and random.
 const FLAGS_OF_VERSION_0: u8 = 3;
 
-/// `N` bytes in lower-case hex, and nothing else.
+/// Decodes exactly `N` bytes of lowercase hex.
 fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digit = |digit: u8| match digit {
         b'0'..=b'9' => Some(digit - b'0'),
@@ -113,7 +111,7 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// A child of the current span; an empty span if there is no current one.
+/// Starts a child of the current span. Returns a disabled span if there is none.
 pub fn part(name: &'static str) -> Span {
     if !is_on() || Span::current().is_none() {
         return Span::none();
@@ -121,12 +119,12 @@ pub fn part(name: &'static str) -> Span {
     span!(target: TARGET, Level::INFO, "part", otel.name = name, otel.kind = "internal")
 }
 
-/// The current span, if its trace is recorded.
+/// Returns the current span's context if it is sampled.
 pub fn current() -> Option<TraceContext> {
     if is_on() { context(&Span::current()) } else { None }
 }
 
-/// A span that follows from one in another task or another process.
+/// Starts a span whose parent is in another task or process.
 pub fn follow(parent: TraceContext, name: &'static str, kind: Kind) -> Span {
     if !is_on() {
         return Span::none();
@@ -143,7 +141,7 @@ pub fn follow(parent: TraceContext, name: &'static str, kind: Kind) -> Span {
     span
 }
 
-/// How other processes refer to the span; `None` for an empty one.
+/// Returns the context to propagate for `span`, or `None` if the span is disabled.
 pub fn context(span: &Span) -> Option<TraceContext> {
     if span.is_none() {
         return None;
@@ -157,20 +155,20 @@ pub fn context(span: &Span) -> Option<TraceContext> {
     })
 }
 
-/// Adds a fact to a span.
+/// Sets a span attribute.
 pub fn set(span: &Span, key: &'static str, value: impl Into<Value>) {
     if !span.is_none() {
         span.set_attribute(key, value);
     }
 }
 
-/// Notes that what a span stands for has failed.
+/// Sets a span's status to error.
 pub fn set_failed(span: &Span, why: &str) {
     span.set_status(Status::error(why.to_owned()));
 }
 
-/// Ends a span with the last reference to it. A span ends where it was left last, and one that is
-/// held beyond its task has been left too early.
+/// Ends a span now, given its last reference. A span's end time is its last exit, which is too
+/// early for a span that outlives its task.
 pub fn end(span: Span) {
     span.in_scope(|| ());
 }
@@ -186,8 +184,7 @@ fn to_open(context: TraceContext) -> SpanContext {
 }
 
 fn set_parent(span: &Span, parent: SpanContext) {
-    // It fails for spans that have begun or are not recorded; this one is new, and for the other
-    // kind it does not matter.
+    // Fails only for spans that have started, which this one has not, or that are not recorded.
     let _ = span.set_parent(Context::new().with_remote_span_context(parent));
 }
 

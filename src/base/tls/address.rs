@@ -1,4 +1,4 @@
-//! Whether a member connects from where its certificate says that it is.
+//! Verifies a peer's remote address against the SANs in its certificate, exactly as etcd does.
 
 use std::net::IpAddr;
 
@@ -6,10 +6,10 @@ use rustls::pki_types::CertificateDer;
 
 use super::certificate;
 
-/// In etcd's words.
+/// An address verification failure. The mismatch messages match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Elsewhere {
-    #[error("tls: a certificate that cannot be read")]
+    #[error("tls: failed to parse certificate")]
     Unreadable,
     #[error("x509: certificate is valid for {valid}, not {from}")]
     Address { valid: String, from: IpAddr },
@@ -17,13 +17,13 @@ pub enum Elsewhere {
     Name { names: Vec<String>, from: IpAddr },
 }
 
-/// How names become addresses and addresses names.
+/// Forward and reverse DNS lookups.
 pub trait Resolver {
     fn addresses(&self, name: &str) -> impl Future<Output = Vec<IpAddr>> + Send;
     fn names(&self, address: IpAddr) -> impl Future<Output = Vec<String>> + Send;
 }
 
-/// The operating system's.
+/// The operating system's resolver.
 pub struct System;
 
 impl Resolver for System {
@@ -39,12 +39,12 @@ impl Resolver for System {
     }
 }
 
-/// A certificate that names no host is good from anywhere, and one that names some only from these,
-/// as in etcd: by address, by the names that the address has, or by the addresses that the names
-/// have.
+/// Checks that `certificate` is valid for the `remote` address. As in etcd, a certificate without
+/// SANs is valid from anywhere; otherwise an IP SAN must match, or a DNS SAN by reverse or forward
+/// lookup.
 ///
 /// # Errors
-/// Says what the certificate is valid for.
+/// Fails if no SAN matches. The error lists the certificate's SANs.
 pub async fn check(certificate: &CertificateDer<'_>, from: IpAddr) -> Result<(), Elsewhere> {
     check_with(&System, certificate, from).await
 }
@@ -86,7 +86,7 @@ async fn check_with(
 mod tests {
     use super::*;
 
-    /// Knows `known.example` at 10.0.0.1, and that 10.0.0.2 is `pod.deep.example`.
+    /// Resolves `known.example` to 10.0.0.1, and 10.0.0.2 to `pod.deep.example`.
     struct Few;
 
     impl Resolver for Few {

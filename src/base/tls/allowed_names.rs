@@ -1,4 +1,4 @@
-//! What a certificate must name, beyond being signed by the right authority.
+//! Allow lists of common names or hosts, checked in addition to the certificate chain.
 
 use rustls::{
     Error,
@@ -7,20 +7,20 @@ use rustls::{
 
 use super::{verifier::is_for, x509};
 
-/// Which certificates of the trusted authority are let in.
+/// Restricts which certificates from a trusted CA are accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Allowed {
     #[default]
     All,
-    /// Those with one of these common names.
+    /// The common name must be in this list.
     Names(Vec<String>),
-    /// Those that are valid for one of these host names or addresses.
+    /// The certificate must be valid for one of these host names or addresses.
     Hosts(Vec<String>),
 }
 
 impl Allowed {
     /// # Errors
-    /// The certificate names none that is let in.
+    /// Fails if the certificate matches no entry.
     pub fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let is_allowed = match self {
             Allowed::All => true,
@@ -39,5 +39,5 @@ impl Allowed {
     }
 }
 
-/// In etcd's words.
+/// Matches etcd's message.
 const NOT_ALLOWED: &str = "client certificate authentication failed";

@@ -1,4 +1,4 @@
-//! From files to the configuration of a handshake.
+//! Builds rustls configurations from certificate files.
 
 use std::sync::Arc;
 
@@ -29,15 +29,15 @@ pub(super) fn server_config(files: &Files) -> Result<ServerConfig, Error> {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
-    // Of no use to a server that never dials, but faulty files are refused all the same.
+    // The server does not use the client pair, but invalid files are still rejected.
     if let Some(dialling) = &files.dialling {
         read::pair(files.flags.client_cert, files.flags.client_key, dialling, &provider)?;
     }
     let shown = read::pair(files.flags.cert, files.flags.key, &files.shown, &provider)?;
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
     if is_asked {
-        // A client that resumes a session shows no certificate: it may have expired since. Go's
-        // clients never resume, and others do without.
+        // Disable resumption: a resumed session presents no certificate, which may have expired
+        // since. Go clients never resume, and others fall back to a full handshake.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
@@ -59,12 +59,12 @@ pub(super) fn client_config(files: &Files) -> Result<ClientConfig, Error> {
     };
     let shown = read::pair(cert_flag, key_flag, files.dialled(), &provider)?;
     let mut config = builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
-    // In a resumed session the server shows no certificate, and its own may have expired since.
+    // In a resumed session the server presents no certificate, and it may have expired since.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// Naming an authority means asking for certificates, as in etcd.
+/// Returns the client certificate verifier, if any. As in etcd, a CA file implies client auth.
 fn client_verifier(
     files: &Files,
     provider: &Arc<CryptoProvider>,
@@ -77,7 +77,7 @@ fn client_verifier(
     Ok(Some(Arc::new(verifier(files, provider)?)))
 }
 
-/// The same rules hold for incoming and outgoing connections: etcd checks both by the same lists.
+/// Builds the verifier. As in etcd, the same lists apply to incoming and outgoing connections.
 fn verifier(files: &Files, provider: &Arc<CryptoProvider>) -> Result<Verifier, Error> {
     let flags = files.flags;
     let certificates = match &files.trust {

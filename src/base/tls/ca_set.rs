@@ -1,15 +1,15 @@
-//! The CAs in a directory of certificates: one for servers and clients, and another for peers.
+//! The CAs of a certificate directory: one for servers and clients, and one for peers.
 //!
-//! Any certificate that the peer listeners trust may join the cluster as a voter, so a client's
-//! must not be among those.
+//! They are separate because any certificate that the peer listeners trust can join the cluster as
+//! a voter, which a client certificate must not allow.
 //!
-//! | file | holds |
+//! | file | contents |
 //! | --- | --- |
-//! | `ca.crt` | the client CA, whose key is `ca.key`; then a peer CA that was made with it |
+//! | `ca.crt` | the client CA (key in `ca.key`), then the peer CA if created with it |
 //! | `client-ca.crt` | `ca.crt` without the peer CA |
-//! | `peer-ca.crt` | the peer CA, whose key is `peer-ca.key`; without one, a link to `ca.crt` |
+//! | `peer-ca.crt` | the peer CA (key in `peer-ca.key`), or a symlink to `ca.crt` if none |
 //!
-//! So a script that names `ca.crt` for both listeners keeps working.
+//! Scripts that pass `ca.crt` to both listeners therefore keep working.
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -30,19 +30,19 @@ pub struct CaSet {
 }
 
 impl CaSet {
-    /// All files that [`CaSet::open_or_make`] may create.
+    /// All files that [`CaSet::open_or_create`] may create.
     pub const FILES: [&str; 5] = [CA_FILE, "ca.key", CLIENT_CA_FILE, PEER_CA_FILE, "peer-ca.key"];
 
-    /// Opens the CAs of a directory, or makes both if it has no `ca.crt`. An existing `ca.crt` is
-    /// never changed, and goes on signing for peers unless there is a peer CA or `separate` is set.
+    /// Opens the CAs in `dir`, creating both if there is no `ca.crt`. An existing `ca.crt` is never
+    /// modified, and keeps signing for peers unless a peer CA exists or `separate` is set.
     ///
     /// # Errors
-    /// Names the file that cannot be used.
+    /// Fails if a file is invalid or cannot be read or written.
     pub fn open_or_make(dir: &Path, years: u32, separate: bool) -> Result<CaSet, Error> {
         let clients = Authority::open_or_make(dir, years)?;
         let path = dir.join(PEER_CA_FILE);
         let failed = |error| Error::Write { path: path.clone(), error };
-        // A copy of the directory may have turned the link into a file.
+        // Copying the directory may have turned the symlink into a regular file.
         let is_shared = !dir.join("peer-ca.key").exists()
             && (!path.exists() || share_a_ca(&path, &dir.join(CA_FILE)));
         let peers = if is_shared && !separate && !clients.is_new() {
@@ -69,23 +69,23 @@ impl CaSet {
         Ok(CaSet { clients, peers })
     }
 
-    /// Signs for servers and clients.
+    /// Returns the CA for server and client certificates.
     pub fn clients(&self) -> &Authority {
         &self.clients
     }
 
-    /// Signs for peers.
+    /// Returns the CA for peer certificates.
     pub fn peers(&self) -> &Authority {
         self.peers.as_ref().unwrap_or(&self.clients)
     }
 
-    /// Whether one CA signs for both.
+    /// Returns true if one CA signs both client and peer certificates.
     pub fn is_shared(&self) -> bool {
         self.peers.is_none()
     }
 }
 
-/// Whether two files of trusted CAs have one in common; `false` if either can't be read.
+/// Returns true if two CA bundles have a CA in common; false if either is unreadable.
 pub fn share_a_ca(one: &Path, other: &Path) -> bool {
     let [one, other] = [one, other].map(|path| read::authorities("", path).unwrap_or_default());
     one.iter().any(|ca| other.iter().any(|other| other.der == ca.der))

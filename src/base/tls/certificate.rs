@@ -1,18 +1,18 @@
-//! What a certificate says.
+//! Extraction of subject alternative names (SANs) from certificates.
 
 use std::net::IpAddr;
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::{extensions::GeneralName, prelude::FromDer, prelude::X509Certificate};
 
-/// Where its owner is found, according to the certificate.
+/// A certificate's IP and DNS SANs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hosts {
     pub addresses: Vec<IpAddr>,
     pub names: Vec<String>,
 }
 
-/// `None` when it cannot be read.
+/// Returns the certificate's SANs, or `None` if it cannot be parsed.
 pub(super) fn hosts(certificate: &CertificateDer<'_>) -> Option<Hosts> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let mut hosts = Hosts::default();

@@ -1,6 +1,8 @@
-//! Whether a certificate leads to an authority that is trusted. The rules are those of Go's
-//! crypto/x509, by which etcd lets clients, servers and members in: tests/fixtures/certificates has
-//! what it makes of many shapes.
+//! X.509 certificate chain verification.
+//!
+//! Hand-written, rather than using `rustls-webpki`, to behave exactly like Go's crypto/x509: those
+//! rules decide which clients, servers and peers etcd accepts. tests/fixtures/certificates records
+//! Go's verdict for many kinds of certificate.
 
 mod certificate;
 mod crl;
@@ -15,18 +17,18 @@ pub use certificate::Certificate;
 pub use crl::List;
 pub use signature::Signatures;
 
-/// Most candidates for an issuer that are looked at for one certificate, as in Go. The other side
-/// chooses what it sends along.
+/// Maximum number of issuer candidates tried per verification, as in Go. The remote side controls
+/// the intermediates, so the search must be bounded.
 const CANDIDATES_MAX: usize = 100;
 
-/// What a certificate is shown for.
+/// The extended key usage required of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     Client,
     Server,
 }
 
-/// In Go's words, which etcd logs.
+/// A verification failure. Messages match Go's, which etcd logs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("x509: malformed certificate")]
@@ -66,13 +68,13 @@ pub enum Refusal {
     Name(String),
     #[error("transport: certificate revoked")]
     Revoked,
-    #[error("its authority has not signed the list of revoked certificates that names it")]
+    #[error("certificate revocation list is not signed by the CA it names")]
     ForgedList,
     #[error("x509: signature check attempts limit reached while verifying certificate chain")]
     TooMany,
 }
 
-/// What certificates are judged by.
+/// Trusted roots and revocation lists.
 #[derive(Clone, Debug, Default)]
 pub struct Authorities {
     pub certificates: Vec<Certificate>,
@@ -82,13 +84,14 @@ pub struct Authorities {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     Trusted,
-    /// Sent along with the certificate that is asked about.
+    /// Presented along with the leaf certificate.
     Between,
 }
 
-/// The search for a way from a certificate to an authority.
+/// A depth-first search for a chain from a leaf certificate to a trusted root.
 struct Search<'a> {
     trusted: &'a Authorities,
+    /// The presented intermediates.
     between: &'a [Certificate],
     purpose: Purpose,
     now: i64,
@@ -97,11 +100,11 @@ struct Search<'a> {
 }
 
 impl Authorities {
-    /// Whether the first certificate, with the help of the others, is good for this purpose now.
-    /// For which host it is good is another question.
+    /// Verifies the first of `certs` for `purpose` at `now`, using the rest as intermediates. Does
+    /// not check the host name.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if no valid chain exists.
     pub fn check(
         &self,
         shown: &[Certificate],
@@ -113,7 +116,7 @@ impl Authorities {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let (trusted, candidates_left) = (self, CANDIDATES_MAX);
         let mut search = Search { trusted, between, purpose, now, algorithms, candidates_left };
-        // Such a key would be of no use in the handshake either.
+        // An unsupported key would fail the handshake anyway.
         if !algorithms.iter().any(|it| *it.public_key_alg_id() == *leaf.key.algorithm) {
             return Err(Refusal::Key);
         }
@@ -126,7 +129,7 @@ impl Authorities {
 }
 
 impl<'a> Search<'a> {
-    /// Looks for a way on from the last certificate of the chain.
+    /// Tries to extend `chain` from its last certificate to a root.
     fn extend(&mut self, chain: &mut Vec<&'a Certificate>) -> Result<(), Refusal> {
         let Some(&last) = chain.last() else { return Err(Refusal::Malformed) };
         let (mut doubt, mut refusal) = (None, None);
@@ -161,7 +164,7 @@ impl<'a> Search<'a> {
         Err(refusal.or(doubt).unwrap_or(Refusal::UnknownAuthority))
     }
 
-    /// Judges a chain as a whole, from the certificate that is asked about to the authority.
+    /// Checks key usage, name constraints and revocation on a complete chain, leaf first.
     fn judge(&self, chain: &[&Certificate]) -> Result<(), Refusal> {
         let allows = |certificate: &&Certificate| {
             certificate.purposes.is_none_or(|named| match self.purpose {
@@ -179,7 +182,7 @@ impl<'a> Search<'a> {
                 constraints.check(names, &below.subject).map_err(Refusal::Name)?;
             }
         }
-        // A trusted authority is not asked whether it is revoked itself.
+        // The root is not checked for revocation, unless it is the leaf itself.
         let count = chain.len().saturating_sub(1).max(1);
         for (at, certificate) in chain.iter().take(count).enumerate() {
             for list in &self.trusted.revoked {
@@ -191,12 +194,12 @@ impl<'a> Search<'a> {
 }
 
 impl Certificate {
-    /// Whether it has begun to be valid and has not expired.
+    /// Returns true if `time` is within the validity period.
     pub(super) fn is_valid_at(&self, time: UnixTime) -> bool {
         i64::try_from(time.as_secs()).is_ok_and(|now| self.valid.contains(&now))
     }
 
-    /// What each certificate must meet, wherever it is in the chain.
+    /// Runs the checks that apply at every position in a chain.
     fn check_itself(&self, now: i64) -> Result<(), Refusal> {
         if self.is_beyond_us {
             Err(Refusal::BeyondUs)
@@ -209,7 +212,7 @@ impl Certificate {
         }
     }
 
-    /// Whether it may sign others, as far as it says. The older versions cannot say it.
+    /// Returns true if the certificate may sign others. Before v3 there is no CA flag to require.
     pub fn may_issue(&self) -> bool {
         let is_authority = match &self.authority {
             Some(constraints) => constraints.ca,
@@ -218,7 +221,7 @@ impl Certificate {
         is_authority && self.may_sign
     }
 
-    /// Whether this authority has signed that certificate, and may.
+    /// Checks that this certificate may sign others and has signed `child`.
     fn check_issued(
         &self,
         issued: &Certificate,
@@ -231,7 +234,7 @@ impl Certificate {
         self.key.check(&issued.signature, algorithms)
     }
 
-    /// Whether it may be in this place, with `between` others before the one that is asked about.
+    /// Checks that this certificate can act as a `kind` issuer above `depth` intermediates.
     fn check_place(&self, place: Place, between: usize, now: i64) -> Result<(), Refusal> {
         self.check_itself(now)?;
         let says_so = self.authority.as_ref().is_some_and(|constraints| constraints.ca);
@@ -245,7 +248,7 @@ impl Certificate {
         Ok(())
     }
 
-    /// Authorities that sign each other would lead in circles.
+    /// Compares subject, key and SANs, to detect cycles among cross-signed CAs.
     fn is_same_holder(&self, other: &Certificate) -> bool {
         let names = |it: &Certificate| it.names.as_ref().map(|(extension, _)| extension.clone());
         self.subject == other.subject && self.key == other.key && names(self) == names(other)

@@ -1,4 +1,4 @@
-//! TLS to a server that is not one of our members.
+//! TLS client configuration for servers outside the cluster.
 
 use std::sync::Arc;
 
@@ -15,17 +15,17 @@ use super::{
     verifier::Verifier,
 };
 
-/// How to connect to a server, by the flags that say so.
+/// TLS options for connecting to an external server.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dialling {
-    /// What is shown to the server, if anything.
+    /// The client certificate, if any.
     pub shown: Option<Pair>,
     pub trust: Trust,
-    /// For messages.
+    /// Used in error messages.
     pub flags: DiallingFlags,
 }
 
-/// The flags that named the files, without their dashes.
+/// Names of the flags that configure each file, without leading dashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiallingFlags {
     pub cert: &'static str,
@@ -34,10 +34,10 @@ pub struct DiallingFlags {
 }
 
 impl Dialling {
-    /// For gRPC, which is named in the handshake.
+    /// Builds a configuration for gRPC, with ALPN `h2`.
     ///
     /// # Errors
-    /// Names the flag and the file that cannot be used.
+    /// Fails if a file is unreadable or invalid. The error identifies the flag and file.
     pub fn config(&self) -> Result<Arc<ClientConfig>, Error> {
         let flags = self.flags;
         let certificates = match &self.trust {
@@ -50,7 +50,7 @@ impl Dialling {
     }
 }
 
-/// Without authorities, any server is accepted.
+/// Builds a client configuration. Skips server verification if `roots` is `None`.
 pub(super) fn config(
     authorities: Option<Vec<Certificate>>,
     shown: Option<CertifiedKey>,

@@ -1,17 +1,16 @@
-//! The values of DER, where the libraries that read and write certificates do not give them
-//! unchanged.
+//! Minimal DER helpers, for cases where the certificate libraries do not preserve the raw bytes.
 
 use x509_parser::{asn1_rs::Any, prelude::FromDer};
 
 pub const BIT_STRING: u8 = 0x03;
 pub const SEQUENCE: u8 = 0x30;
 
-/// The values in these bytes, one after another. `None` when they are malformed.
+/// Parses consecutive DER values. Returns `None` if they are malformed.
 pub fn values(bytes: &[u8]) -> Option<Vec<Any<'_>>> {
     Some(split(bytes)?.into_iter().map(|(_, value)| value).collect())
 }
 
-/// The same as they are encoded, with their headers.
+/// Like [`values`], but returns each value's raw encoding, including its header.
 pub fn written(bytes: &[u8]) -> Option<Vec<&[u8]>> {
     Some(split(bytes)?.into_iter().map(|(written, _)| written).collect())
 }
@@ -26,7 +25,7 @@ fn split(mut bytes: &[u8]) -> Option<Vec<(&[u8], Any<'_>)>> {
     Some(values)
 }
 
-/// The bytes in a `SEQUENCE`, when these are one and nothing else.
+/// Returns the contents of a `SEQUENCE`, or `None` if the input is not exactly one.
 pub fn content(sequence: &[u8]) -> Option<&[u8]> {
     match values(sequence)?.as_slice() {
         [only] if sequence.starts_with(&[SEQUENCE]) => Some(only.data),
@@ -34,12 +33,12 @@ pub fn content(sequence: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// The values in a `SEQUENCE`, when these bytes are one and nothing else.
+/// Returns the elements of a `SEQUENCE`, or `None` if the input is not exactly one.
 pub fn sequence(bytes: &[u8]) -> Option<Vec<Any<'_>>> {
     values(content(bytes)?)
 }
 
-/// A value with this tag.
+/// Encodes `content` with `tag`.
 pub fn value(tag: u8, content: &[u8]) -> Vec<u8> {
     let length = (content.len() as u64).to_be_bytes();
     let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];

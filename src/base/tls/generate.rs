@@ -1,4 +1,4 @@
-//! Making certificates: one that signs itself, and an authority with those it signs.
+//! Certificate generation: self-signed certificates, and a CA that issues others.
 
 use std::{
     fs::{DirBuilder, OpenOptions},
@@ -19,40 +19,40 @@ use super::{Error, Pair, chain::Certificate, der, provider, read, verifier::is_f
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Certificates are valid from a while ago, so that a machine whose clock is behind accepts them.
+/// Certificates are backdated so that machines with slow clocks accept them.
 const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What a certificate may be used for.
+/// The extended key usage of an issued certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
     Server,
     Client,
-    /// Peers dial each other, so theirs is shown both ways.
+    /// For peers, which act as both server and client.
     Both,
 }
 
-/// Signs certificates for members and clients.
+/// A CA that issues certificates for members and clients.
 pub struct Authority {
     pem: String,
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
-    /// Whether certificates can say by which key they are signed.
+    /// True if the CA has a subject key identifier that issued certificates can reference.
     has_key_identifier: bool,
     years: u32,
     is_new: bool,
 }
 
 impl Authority {
-    /// Takes `ca.crt` and `ca.key` of the directory, even if they were made elsewhere; makes both
-    /// if neither is there.
+    /// Opens `ca.crt` and `ca.key` in `dir`, which may come from another tool. Creates both if
+    /// neither exists.
     ///
     /// # Errors
-    /// Names the file that cannot be used.
+    /// Fails if a file is invalid or cannot be read or written.
     pub fn open_or_make(dir: &Path, years: u32) -> Result<Authority, Error> {
         Authority::open_or_make_as(dir, "ca", "orrery authority", years)
     }
 
-    /// The same for the files `NAME.crt` and `NAME.key`. A new one gets this common name.
+    /// Like [`Self::open_or_create`], for `NAME.crt` and `NAME.key`. A new CA gets `common_name`.
     pub(super) fn open_or_make_as(
         dir: &Path,
         name: &str,
@@ -104,17 +104,17 @@ impl Authority {
         Ok(Authority { pem, certificate, issuer, has_key_identifier, years, is_new })
     }
 
-    /// The authority's own certificate, in PEM.
+    /// Returns the CA certificate in PEM.
     pub fn certificate(&self) -> &str {
         &self.pem
     }
 
-    /// Whether it was made just now, and so has signed nothing that is there already.
+    /// Returns true if the CA was just created, and so signed none of the existing certificates.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// Writes `NAME.crt` and `NAME.key` into `dir`.
+    /// Issues a certificate, and writes `NAME.crt` and `NAME.key` to `dir`.
     pub fn issue(
         &self,
         dir: &Path,
@@ -125,7 +125,7 @@ impl Authority {
         self.issue_in_group(dir, name, hosts, usage, None)
     }
 
-    /// The same with an organization, which Kubernetes takes for the group of a user.
+    /// Like [`Self::issue`], with an organization, which Kubernetes treats as the user's group.
     pub fn issue_in_group(
         &self,
         dir: &Path,
@@ -149,8 +149,8 @@ impl Authority {
         Ok(pair)
     }
 
-    /// Whether it has signed this certificate, but under another name than its own. Earlier
-    /// releases did so where they had not made the authority themselves.
+    /// Returns true if this CA signed `cert` under the wrong issuer name, as earlier releases did
+    /// with externally created CAs.
     pub fn has_signed_as_another(&self, cert: &Path) -> bool {
         let certificate = CertificateDer::from_pem_file(cert).ok();
         let certificate = certificate.and_then(|certificate| Certificate::read(&certificate));
@@ -161,19 +161,19 @@ impl Authority {
         })
     }
 
-    /// The certificate with the authority's name exactly as in the authority's own, signed again.
-    /// The library writes names anew, and loses what it has no place for.
+    /// Replaces the issuer with the CA's exact subject bytes and signs the certificate again. rcgen
+    /// re-encodes names and drops the parts it cannot represent.
     fn in_its_name(&self, certificate: &[u8]) -> Result<Vec<u8>, Error> {
-        /// After the version, the serial number and the algorithm.
+        /// Index of the issuer field, after version, serial number and algorithm.
         const ISSUER: usize = 3;
-        let own = "a certificate made just now is one";
+        let own = "generated certificate is valid DER";
         let parts = der::content(certificate).and_then(der::written).expect(own);
         let (signed, algorithm) = (parts[0], parts[1]);
         let mut signed = der::content(signed).and_then(der::written).expect(own);
         signed[ISSUER] = &self.certificate.subject;
         let signed = der::value(der::SEQUENCE, &signed.concat());
         let signature = self.issuer.key().sign(&signed)?;
-        // No bit of the last byte is unused.
+        // The leading 0 is the number of unused bits.
         let signature = der::value(der::BIT_STRING, &[&[0], signature.as_slice()].concat());
         Ok(der::value(der::SEQUENCE, &[&signed, algorithm, &signature].concat()))
     }
@@ -184,20 +184,20 @@ fn pem(certificate: &[u8]) -> String {
     pem::encode_config(&Pem::new("CERTIFICATE", certificate), lines)
 }
 
-/// Whether the first certificate of a PEM file is valid now, for all these hosts.
+/// Returns true if the first certificate in a PEM file is currently valid for all `hosts`.
 pub fn covers(cert: &Path, hosts: &[String]) -> bool {
     let Ok(certificate) = CertificateDer::from_pem_file(cert) else { return false };
     if !Certificate::read(&certificate).is_some_and(|it| it.is_valid_at(UnixTime::now())) {
         return false;
     }
     hosts.iter().all(|host| {
-        // A wildcard covers itself if it covers a name that it stands for.
+        // Test a wildcard host with an arbitrary name that it matches.
         ServerName::try_from(host.replacen("*.", "any.", 1))
             .is_ok_and(|name| is_for(&certificate, &name).is_ok())
     })
 }
 
-/// `cert.pem` and `key.pem` under `dir`, made unless both are there.
+/// Returns `cert.pem` and `key.pem` in `dir`, generating them unless both exist.
 pub(super) fn self_signed(dir: &Path, hosts: &[String], years: u32) -> Result<Pair, Error> {
     let pair = Pair { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
     if pair.cert.exists() && pair.key.exists() {
@@ -243,7 +243,7 @@ fn authority_params(years: u32) -> Result<CertificateParams, Error> {
     Ok(params)
 }
 
-/// Writes a new file and renames it, so that half a file is never read.
+/// Writes a file atomically, via a temporary file and a rename.
 pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");

@@ -1,4 +1,4 @@
-//! What went wrong in a handshake, in the words of Go, which etcd logs and people search for.
+//! Translates handshake errors to Go's exact messages, which etcd logs and operators search for.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use rustls::{
 
 use super::chain::Refusal;
 
-/// An error that does not come from TLS keeps its own words, as does one for which Go has none.
+/// Returns Go's message for a TLS error, or the error's own message if there is no equivalent.
 pub fn words(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         return "EOF".to_owned();
@@ -66,7 +66,7 @@ fn of_certificate(error: &CertificateError) -> Option<String> {
     Some(refusal.to_string())
 }
 
-/// As Go's crypto/tls names them.
+/// Returns an alert's name in Go's crypto/tls.
 fn of_alert(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::CloseNotify => "close notify",

@@ -1,4 +1,4 @@
-//! TLS to a server with certificates that are held in memory, not in files.
+//! TLS client configuration from in-memory certificates.
 
 use std::{path::Path, sync::Arc};
 
@@ -6,25 +6,25 @@ use rustls::ClientConfig;
 
 use super::{Error, Pair, client, provider, read};
 
-/// In messages, where the name of a file would be.
+/// Placeholder for the file name in error messages.
 const GIVEN: &str = "(as given)";
 
-/// All in PEM, and empty where there is none.
+/// PEM-encoded client credentials. Unused fields are empty.
 #[derive(Clone, Copy, Default)]
 pub struct Held<'a> {
-    /// Whose certificates count; without any, those that the operating system knows.
+    /// The trusted CAs. If empty, the system CAs are used.
     pub authorities: &'a [u8],
-    /// Those that count besides.
+    /// Additional trusted CAs.
     pub further: &'a [u8],
     pub certificate: &'a [u8],
     pub key: &'a [u8],
 }
 
 impl Held<'_> {
-    /// For the protocol that is named in the handshake.
+    /// Builds a client configuration with the given ALPN protocol.
     ///
     /// # Errors
-    /// Says which of them cannot be used, and why.
+    /// Fails if a field is invalid. The error names the corresponding flag.
     pub fn config(&self, protocol: &[u8]) -> Result<Arc<ClientConfig>, Error> {
         let given = Path::new(GIVEN);
         let mut trusted = Vec::new();

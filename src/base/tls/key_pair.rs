@@ -1,4 +1,4 @@
-//! Whether a certificate, its key and an authority belong together.
+//! Checks that a certificate, its key and a CA match.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use super::{
     verifier::Verifier,
 };
 
-/// What is wrong with files that were made together.
+/// A mismatch between a certificate, its key and its CA.
 #[derive(Debug, thiserror::Error)]
 pub enum Mismatch {
     #[error(transparent)]
@@ -19,7 +19,7 @@ pub enum Mismatch {
     #[error("{key} is not the key of {cert}", key = .0.key.display(), cert = .0.cert.display())]
     Key(Pair),
     #[error(
-        "{cert} does not come from {authority}: {why}",
+        "{cert} does not verify against {authority}: {why}",
         cert = pair.cert.display(),
         authority = authority.display()
     )]
@@ -27,11 +27,11 @@ pub enum Mismatch {
 }
 
 impl Pair {
-    /// Whether the key is the certificate's and the certificate is the authority's, valid now for
-    /// that use.
+    /// Verifies that the key matches the certificate, and that the certificate chains to
+    /// `authority` and is currently valid for `usage`.
     ///
     /// # Errors
-    /// Names the files that do not go together.
+    /// Fails with the names of the files that do not match.
     pub fn belongs_to(&self, authority: &Path, usage: Usage) -> Result<(), Mismatch> {
         let provider = provider();
         let shown = read::pair("cert", "key", self, &provider).map_err(|error| match error {
@@ -89,11 +89,11 @@ mod tests {
             [("server", Usage::Server), ("client", Usage::Client), ("both", Usage::Both)]
         {
             check(&pair(&one, name, name), &one, usage, "");
-            check(&pair(&one, name, name), &two, usage, "does not come from");
+            check(&pair(&one, name, name), &two, usage, "does not verify");
         }
         check(&pair(&one, "server", "client"), &one, Usage::Server, "is not the key of");
-        check(&pair(&one, "client", "client"), &one, Usage::Server, "does not come from");
-        check(&pair(&one, "server", "server"), &one, Usage::Both, "does not come from");
+        check(&pair(&one, "client", "client"), &one, Usage::Server, "does not verify");
+        check(&pair(&one, "server", "server"), &one, Usage::Both, "does not verify");
         check(&pair(&one, "no", "no"), &one, Usage::Both, "no such file");
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates, keys and revocation lists from files.
+//! Loading of certificates, private keys and CRLs.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ use super::{
     der,
 };
 
-/// Where operating systems keep the authorities they know, in the order in which Go looks.
+/// Locations of the system CA bundle, in Go's search order.
 const SYSTEM_BUNDLES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -30,10 +30,10 @@ const SYSTEM_BUNDLES: [&str; 6] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// A certificate with the chain to its authority, and its key.
+/// Loads a certificate chain and its private key.
 ///
 /// # Errors
-/// Names the flag and the file that cannot be used, and says why.
+/// Fails if a file is unreadable or invalid. The error identifies the flag and file.
 pub(super) fn pair(
     cert_flag: &'static str,
     key_flag: &'static str,
@@ -44,7 +44,7 @@ pub(super) fn pair(
     certified((cert_flag, key_flag), pair, (chain, key(key_flag, &pair.key)?), provider)
 }
 
-/// The same from what the two files hold.
+/// Like [`pair`], given the contents of the two files.
 pub(super) fn pair_in(
     (cert_flag, key_flag): (&'static str, &'static str),
     pair: &Pair,
@@ -75,10 +75,10 @@ fn certified(
     Ok(CertifiedKey::new(chain, key))
 }
 
-const NO_SUCH_KEY: &str = "its private key cannot be used: it must be RSA of 2048 to 8192 bits, \
-                           ECDSA on P-256, P-384 or P-521, or Ed25519";
+const NO_SUCH_KEY: &str = "unsupported private key: it must be RSA of 2048 to 8192 bits, ECDSA \
+     on P-256, P-384 or P-521, or Ed25519";
 
-/// The authorities whose signatures are trusted.
+/// Loads a bundle of trusted CAs.
 pub(super) fn authorities(flag: &'static str, path: &Path) -> Result<Vec<Certificate>, Error> {
     authorities_in(flag, path, &bytes(flag, path)?)
 }
@@ -97,7 +97,7 @@ pub(super) fn authorities_in(
 pub(super) fn system_authorities(flag: &'static str) -> Result<Vec<Certificate>, Error> {
     let bundle = SYSTEM_BUNDLES.iter().map(Path::new).find(|path| path.exists());
     let bundle = bundle.ok_or(Error::NoSystemAuthorities { flag })?;
-    // Bundles hold certificates of all ages; one that cannot be read is simply not trusted.
+    // System bundles include very old certificates. Skip any that do not parse.
     let certificates = certificates(flag, bundle)?;
     let certificates: Vec<_> = certificates.iter().filter_map(|it| Certificate::read(it)).collect();
     if certificates.is_empty() {
@@ -106,10 +106,10 @@ pub(super) fn system_authorities(flag: &'static str) -> Result<Vec<Certificate>,
     Ok(certificates)
 }
 
-/// etcd reads DER here; PEM is accepted, too.
+/// Loads CRLs. etcd accepts only DER; PEM is also accepted here.
 pub(super) fn revoked(flag: &'static str, path: &Path) -> Result<Vec<List>, Error> {
     let bytes = bytes(flag, path)?;
-    let lists = sections(flag, path, &bytes, "list")?;
+    let lists = sections(flag, path, &bytes, "CRL")?;
     let lists = if lists.is_empty() {
         vec![CertificateRevocationListDer::from(bytes.as_slice())]
     } else {
@@ -150,7 +150,7 @@ fn key_of(flag: &'static str, path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer
                 "holds an encrypted private key; `openssl pkey` writes it without its passphrase"
                     .to_owned()
             }
-            Some(Kept::Open) => format!("its private key {}", broken(&error)),
+            Some(Kept::Open) => format!("private key {}", broken(&error)),
             None if contains(bytes, "-----BEGIN CERTIFICATE-----") => {
                 "holds no private key, but a certificate: the files may have been switched"
                     .to_owned()
@@ -161,7 +161,7 @@ fn key_of(flag: &'static str, path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer
     })
 }
 
-/// All sections of one kind, each of which must be whole.
+/// Parses all PEM sections of type `T`. Fails if any is malformed.
 fn sections<T: PemObject>(
     flag: &'static str,
     path: &Path,
@@ -177,7 +177,7 @@ fn sections<T: PemObject>(
     Ok(sections)
 }
 
-/// Files that were joined without a line break between them still hold what each of them held.
+/// Inserts the missing newline between PEM files that were concatenated without one.
 fn apart(bytes: &[u8]) -> Vec<u8> {
     const SEAM: &[u8] = b"----------BEGIN ";
     let (mut apart, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
@@ -196,9 +196,9 @@ enum Kept {
     Encrypted,
 }
 
-/// How a file keeps a private key, if it has one.
+/// Returns the form of the private key in `pem`, if there is one.
 fn key_in(pem: &[u8]) -> Option<Kept> {
-    // Older tools say so within the section.
+    // The legacy format marks encryption in a header inside the section.
     let is_encrypted = contains(pem, "BEGIN ENCRYPTED PRIVATE KEY") || contains(pem, ",ENCRYPTED");
     let kept = if is_encrypted { Kept::Encrypted } else { Kept::Open };
     contains(pem, "PRIVATE KEY-----").then_some(kept)
@@ -208,12 +208,12 @@ fn contains(bytes: &[u8], words: &str) -> bool {
     bytes.windows(words.len()).any(|part| part == words.as_bytes())
 }
 
-/// What is wrong with a section, to follow its name.
+/// Describes a PEM error as a predicate, to be appended to the section's name.
 fn broken(error: &pem::Error) -> String {
     match error {
-        pem::Error::MissingSectionEnd { .. } => "is cut off: its last line is missing".to_owned(),
-        pem::Error::Base64Decode(_) => "is damaged: it is not written in base64".to_owned(),
-        pem::Error::IllegalSectionStart { .. } => "has a damaged first line".to_owned(),
+        pem::Error::MissingSectionEnd { .. } => "is truncated: missing END line".to_owned(),
+        pem::Error::Base64Decode(_) => "is corrupt: invalid base64".to_owned(),
+        pem::Error::IllegalSectionStart { .. } => "has an invalid BEGIN line".to_owned(),
         _ => format!("cannot be read: {error}"),
     }
 }
@@ -230,7 +230,7 @@ fn bytes(flag: &'static str, path: &Path) -> Result<Vec<u8>, Error> {
     })
 }
 
-/// What the operating system says, without its number and as a part of a sentence.
+/// Formats an OS error like Go: lowercase initial, without the error number.
 pub(super) fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A configuration made from files, made again when one of them has changed.
+//! Reloads a TLS configuration when any of its files changes.
 
 use std::{
     os::unix::fs::MetadataExt,
@@ -19,30 +19,29 @@ pub(super) struct Reloading<T> {
 }
 
 struct State<T> {
-    /// How the files looked when they were last read, whether or not they could be used then.
+    /// File stamps at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
     made: Arc<T>,
 }
 
-/// Tells one content of a path from the next; `None` when there is no such file.
+/// Identifies a version of a file by inode, size, mtime and ctime; `None` if it does not exist.
 ///
-/// The change time counts as well as the modification time, which tools that copy files set back,
-/// and the inode number, because secrets are replaced by switching a symbolic link.
+/// The ctime is needed because copy tools can set the mtime back, and the inode because secrets are
+/// rotated by switching a symlink.
 type Stamp = Option<(u64, u64, (i64, i64), (i64, i64))>;
 
 impl<T> Reloading<T> {
     pub(super) fn new(paths: Vec<PathBuf>, build: Build<T>) -> Result<Reloading<T>, Error> {
-        // Taken before reading: a file that changes meanwhile is read once more.
+        // Stamp before reading, so that a concurrent change triggers another reload.
         let stamps = stamps(&paths);
         let made = Arc::new(build()?);
         Ok(Reloading { paths, build, state: Mutex::new(State { stamps, made }) })
     }
 
-    /// Files that cannot be used, such as a new certificate without its key yet, change nothing:
-    /// handshakes go on with what was read before.
+    /// Returns the configuration, reloading it if the files changed. Keeps the previous one if they
+    /// are invalid, for example when the certificate is updated before its key.
     pub(super) fn current(&self) -> Arc<T> {
-        // The state is whole between any two statements, so a panic elsewhere cannot have broken
-        // it.
+        // Ignore poisoning: the state is consistent between any two statements.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let stamps = stamps(&self.paths);
         if stamps != state.stamps {
@@ -50,9 +49,9 @@ impl<T> Reloading<T> {
             match (self.build)() {
                 Ok(made) => {
                     state.made = Arc::new(made);
-                    info!(paths = ?self.paths, "read changed TLS files");
+                    info!(paths = ?self.paths, "reloaded TLS files");
                 }
-                Err(error) => warn!(%error, "changed TLS files cannot be used; keeping the old"),
+                Err(error) => warn!(%error, "failed to reload TLS files; keeping old ones"),
             }
         }
         Arc::clone(&state.made)

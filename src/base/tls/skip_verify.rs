@@ -1,4 +1,4 @@
-//! Accepting whatever certificate a peer shows: what automatic TLS between peers means, as in etcd.
+//! A verifier that accepts any server certificate, as etcd does for peer auto-TLS.
 
 use rustls::{
     DigitallySignedStruct, Error, SignatureScheme,
@@ -9,7 +9,7 @@ use rustls::{
 
 use super::chain::Signatures;
 
-/// The peer must own the key of the certificate that it shows; which certificate does not matter.
+/// Skips chain and name verification, but still checks that the server holds the private key.
 #[derive(Debug)]
 pub(super) struct Accept(Signatures);
 

@@ -1,9 +1,9 @@
-//! Cipher suites by the names that Go has for them.
+//! Cipher suite selection by Go's names.
 
 use rustls::{CipherSuite, SupportedCipherSuite, crypto::aws_lc_rs::ALL_CIPHER_SUITES};
 
-/// Names of suites as Go and etcd have them. Those without forward secrecy or authenticated
-/// encryption, which Go calls insecure, are not in the library used here.
+/// Suite names used by Go and etcd. rustls does not implement the suites without forward secrecy or
+/// authenticated encryption, which Go calls insecure.
 const NAMES: [(&str, CipherSuite); 11] = [
     ("TLS_AES_128_GCM_SHA256", CipherSuite::TLS13_AES_128_GCM_SHA256),
     ("TLS_AES_256_GCM_SHA384", CipherSuite::TLS13_AES_256_GCM_SHA384),
@@ -26,7 +26,7 @@ const NAMES: [(&str, CipherSuite); 11] = [
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
         CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
     ),
-    // etcd's own, shorter names.
+    // Short aliases accepted by etcd.
     (
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
         CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
@@ -37,13 +37,13 @@ const NAMES: [(&str, CipherSuite); 11] = [
     ),
 ];
 
-/// Which suites are offered for TLS 1.2; none means all. As in Go, those of TLS 1.3 are not chosen.
+/// The enabled TLS 1.2 suites; empty means all. As in Go, TLS 1.3 suites are not configurable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suites(Vec<CipherSuite>);
 
 impl Suites {
     /// # Errors
-    /// The name that is not known here.
+    /// Returns the first unsupported name.
     pub fn parse(names: &[String]) -> Result<Suites, String> {
         let suite = |name: &String| {
             let known = NAMES.iter().find(|(known, _)| known == name);
@@ -52,7 +52,7 @@ impl Suites {
         names.iter().map(suite).collect::<Result<_, _>>().map(Suites)
     }
 
-    /// In the order given, after those of TLS 1.3.
+    /// Returns the TLS 1.3 suites, followed by the configured ones in order.
     pub fn supported(&self) -> Vec<SupportedCipherSuite> {
         if self.0.is_empty() {
             return ALL_CIPHER_SUITES.to_vec();

@@ -1,4 +1,4 @@
-//! Handshakes in memory, with certificates made for the test.
+//! In-memory handshake tests with generated certificates.
 
 mod existing_ca;
 pub(super) mod fixtures;
@@ -12,7 +12,7 @@ use super::*;
 
 const HOST: &str = "127.0.0.1";
 
-/// A folder with an authority and what it signed.
+/// A CA and its issued certificates in a temporary directory.
 struct Folder {
     dir: TempDir,
     authority: Authority,
@@ -45,7 +45,7 @@ impl Folder {
 }
 
 impl Folder {
-    /// A list, signed by the authority, that revokes this certificate.
+    /// Returns a signed CRL that revokes `pair`.
     fn revocation_list(&self, pair: &Pair) -> String {
         let key = std::fs::read_to_string(self.dir.path().join("ca.key")).unwrap();
         let mut params = rcgen::CertificateParams::default();
@@ -71,7 +71,7 @@ impl Folder {
     }
 }
 
-/// The certificate's number, which follows its version: `[0] { INTEGER 2 } INTEGER number`.
+/// Extracts the serial number, which follows the version: `[0] { INTEGER 2 } INTEGER serial`.
 fn serial(cert: &Path) -> rcgen::SerialNumber {
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     let der = CertificateDer::from_pem_file(cert).unwrap();
@@ -80,14 +80,14 @@ fn serial(cert: &Path) -> rcgen::SerialNumber {
     rcgen::SerialNumber::from_slice(&der[at + 1..at + 1 + der[at] as usize])
 }
 
-/// Shakes hands; the protocol agreed on and the server's certificate, or which side refused why.
+/// Returns the negotiated protocol and server certificate, or an error prefixed with its side.
 fn handshake(server: &ServerTls, client: &ClientTls) -> Result<(Option<Vec<u8>>, Vec<u8>), String> {
     let client = connect(server, client)?;
     let shown = client.peer_certificates().unwrap()[0].to_vec();
     Ok((client.alpn_protocol().map(<[u8]>::to_vec), shown))
 }
 
-/// The client's side of a connection over which something has been sent.
+/// Completes a handshake, sends a byte and returns the client connection.
 fn connect(server: &ServerTls, client: &ClientTls) -> Result<ClientConnection, String> {
     shake(server.current(), client.current())
 }
@@ -117,7 +117,7 @@ fn shake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> Result<ClientC
     Ok(client)
 }
 
-/// Its certificate may have expired, or may have been revoked, since it was last shown.
+/// A certificate may have expired or been revoked since the previous session.
 #[test]
 fn who_comes_back_shows_its_certificate_again() {
     let folder = Folder::new();
@@ -126,7 +126,7 @@ fn who_comes_back_shows_its_certificate_again() {
         files.protocol.versions = versions;
         let (server, client) = (ServerTls::load(&files, &[]), ClientTls::load(&files, &[]));
         let (server, client) = (server.unwrap().current(), client.unwrap().current());
-        // Each side refuses by itself, even if the other one would resume.
+        // Each side must disable resumption independently of the other.
         let (mut willing_server, mut willing_client) = ((*server).clone(), (*client).clone());
         willing_server.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
         willing_server.send_tls13_tickets = 2;
@@ -175,7 +175,7 @@ fn a_stranger_is_refused_on_either_side() {
     let own = ours.files(ours.issue("peer", Usage::Both));
     let stranger = theirs.files(theirs.issue("peer", Usage::Both));
     refused(&stranger, &own, "client: invalid peer certificate");
-    // The stranger trusts our server, and is refused for its own certificate.
+    // The foreign client trusts the server, but its own certificate is rejected.
     let trusting = Files { trust: own.trust.clone(), ..stranger };
     refused(&own, &trusting, "server: invalid peer certificate");
 }
@@ -274,7 +274,7 @@ fn a_revoked_certificate_is_refused() {
     assert!(error.contains("Revoked"), "{error}");
 }
 
-/// It cannot be known then whether its certificates are revoked.
+/// Fails closed, because the revocation status is unknown.
 #[test]
 fn a_list_that_names_an_authority_which_has_not_signed_it_lets_nobody_in() {
     let (folder, namesake) = (Folder::new(), Folder::new());
@@ -285,7 +285,7 @@ fn a_list_that_names_an_authority_which_has_not_signed_it_lets_nobody_in() {
     refused(&Files { revoked: Some(list), ..own.clone() }, &own, "server: invalid peer");
 }
 
-/// An authority is replaced while its old one is still trusted, then the old one goes.
+/// Trusts the old CA, then both, then only the new one.
 #[test]
 fn a_changed_authority_is_in_force_at_the_next_handshake() {
     let (old, new) = (Folder::new(), Folder::new());

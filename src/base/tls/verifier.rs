@@ -1,4 +1,4 @@
-//! Which clients and servers are accepted, as rustls asks for it.
+//! Adapts the Go-compatible chain verification to the rustls verifier traits.
 
 use std::sync::Arc;
 
@@ -21,13 +21,13 @@ use super::{
     chain::{Authorities, Certificate, Purpose, Refusal, Signatures},
 };
 
-/// Which authorities are trusted, and which of their certificates are accepted.
+/// Verifies client and server certificates against a trust store and an allow list.
 #[derive(Debug)]
 pub(super) struct Verifier {
     authorities: Authorities,
     allowed: Allowed,
     signatures: Signatures,
-    /// The names of the authorities, by which clients with several certificates choose one.
+    /// Subjects of the trusted CAs, which clients use to select a certificate.
     hints: Vec<DistinguishedName>,
 }
 
@@ -43,7 +43,7 @@ impl Verifier {
     }
 
     /// # Errors
-    /// What is wrong with the certificate, or with what was sent along.
+    /// Fails if any presented certificate is malformed or no valid chain exists.
     pub(super) fn check(
         &self,
         certificate: &CertificateDer<'_>,
@@ -59,17 +59,17 @@ impl Verifier {
     }
 }
 
-/// Whether a certificate is for this host name or address.
+/// Verifies that a certificate is valid for a host name or address.
 ///
 /// # Errors
-/// The names that it is for.
+/// Fails on a mismatch. The error lists the certificate's names.
 pub(super) fn is_for(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
-    // A certificate of X.509's first version can't be read here; it has no place for names.
+    // rustls cannot parse X.509 v1 certificates, but those have no SANs anyway.
     let parsed = ParsedCertificate::try_from(certificate);
     verify_server_name(&parsed.map_err(|_| CertificateError::NotValidForName)?, host)
 }
 
-/// The side that is refused gets the alert that belongs to the error.
+/// The mapping determines which TLS alert the remote side receives.
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Error {
         let time = |seconds: i64| {

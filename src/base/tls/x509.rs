@@ -1,4 +1,4 @@
-//! What certificates and public keys say.
+//! Accessors for certificate fields and public keys.
 
 use rustls::ServerConnection;
 use x509_parser::{
@@ -6,11 +6,11 @@ use x509_parser::{
     public_key::RSAPublicKey, x509::SubjectPublicKeyInfo,
 };
 
-/// A public key as a certificate has it.
+/// A public key in its certificate encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublicKey {
     pub kind: KeyKind,
-    /// `RSAPublicKey` in DER, a point of a curve, or the key itself.
+    /// A DER `RSAPublicKey`, an EC point, or a raw Ed25519 key.
     pub bits: Vec<u8>,
 }
 
@@ -21,31 +21,31 @@ pub enum KeyKind {
     Ed25519,
 }
 
-/// The name in the certificate that a client has shown and that has been verified; empty when it
-/// has none. `None` when the client has shown no certificate.
+/// Returns the common name of the verified client certificate, which may be empty. Returns `None`
+/// if the client presented no certificate.
 pub fn common_name(connection: &ServerConnection) -> Option<String> {
     let certificate = connection.peer_certificates()?.first()?;
     Some(subject_name(certificate).unwrap_or_default())
 }
 
-/// As in Go, of several names the last one counts.
+/// Returns the subject's common name. As in Go, the last one wins if there are several.
 pub fn subject_name(certificate: &[u8]) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let name = certificate.subject().iter_common_name().last()?;
     Some(name.as_str().ok()?.to_owned())
 }
 
-/// When a certificate expires, in seconds since 1970.
+/// Returns a certificate's expiry in Unix seconds.
 pub fn end(certificate: &[u8]) -> Option<i64> {
     Some(X509Certificate::from_der(certificate).ok()?.1.validity().not_after.timestamp())
 }
 
-/// The same for each certificate in a PEM file.
+/// Returns the expiry of each certificate in a PEM file.
 pub fn ends(pem: &[u8]) -> impl Iterator<Item = i64> {
     Pem::iter_from_buffer(pem).map_while(Result::ok).filter_map(|section| end(&section.contents))
 }
 
-/// How other certificates refer to the key of this one, if it says so.
+/// Returns the subject key identifier, if present.
 pub fn key_identifier(certificate: &[u8]) -> Option<Vec<u8>> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
@@ -54,7 +54,7 @@ pub fn key_identifier(certificate: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// The public key in a PEM file: in a certificate, bare, or bare as older tools write RSA keys.
+/// Returns the first public key in a PEM file: from a certificate, or in SPKI or PKCS #1 form.
 pub fn public_key(pem: &[u8]) -> Option<PublicKey> {
     let mut sections = Pem::iter_from_buffer(pem).flatten();
     sections.find_map(|section| in_section(&section.label, &section.contents))

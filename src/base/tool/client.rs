@@ -1,4 +1,4 @@
-//! Reaching members as etcdctl does: its flags, its variables, its words.
+//! Client connections for the tools, with etcdctl's flags, environment variables and messages.
 
 use std::{
     path::{Path, PathBuf},
@@ -26,16 +26,16 @@ use crate::{
     },
 };
 
-/// Where a member of etcd is by default.
+/// etcd's default client endpoint.
 const ENDPOINT: &str = "127.0.0.1:2379";
 
-/// Time between two pings during a call, and for the answer. A member that hangs ends the call.
+/// HTTP/2 keepalive interval and timeout, so that a call to a hung member fails.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Where members are, and how to authenticate to them.
+/// Endpoints and credentials of the cluster.
 #[derive(Debug, Default, Args)]
 pub struct Connection {
-    /// gRPC endpoints, with commas between them [default: 127.0.0.1:2379].
+    /// Comma-separated gRPC endpoints [default: 127.0.0.1:2379].
     #[arg(long, global = true, env = "ETCDCTL_ENDPOINTS", hide_env_values = true)]
     endpoints: Option<String>,
 
@@ -51,7 +51,7 @@ pub struct Connection {
     #[arg(long, global = true, env = "ETCDCTL_KEY", value_name = "FILE", default_value = "")]
     key: String,
 
-    /// Accept any server certificate. Whoever is on the network can then read the password.
+    /// Skip server certificate verification. Anyone on the network can then intercept the password.
     #[arg(
         long,
         global = true,
@@ -62,7 +62,7 @@ pub struct Connection {
     #[arg(value_parser = boolean)]
     insecure_skip_tls_verify: Option<bool>,
 
-    /// The user to authenticate as. A password that is not given is asked for.
+    /// User to authenticate as. Prompts for the password if it is not supplied.
     #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
     #[arg(value_name = "NAME[:PASSWORD]", default_value = "", hide_default_value = true)]
     user: String,
@@ -72,15 +72,15 @@ pub struct Connection {
     #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     password: Option<String>,
 
-    /// A file with the password, in place of --password.
+    /// Read the password from this file instead of --password.
     #[arg(long, global = true, env = "ORRERY_PASSWORD_FILE", value_name = "FILE")]
     password_file: Option<PathBuf>,
 
-    /// Name and password, once they have been read.
+    /// The user name and password, cached after the first read.
     #[arg(skip)]
     login: OnceLock<(String, String)>,
 
-    /// How long to wait for a connection.
+    /// Timeout for establishing a connection, such as 2s.
     #[arg(
         long,
         global = true,
@@ -90,18 +90,18 @@ pub struct Connection {
     )]
     dial_timeout: Duration,
 
-    /// How long the command may take; unlimited if not given.
+    /// Timeout for the whole command, such as 30s. Unlimited by default.
     #[arg(long, global = true, env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration)]
     command_timeout: Option<Duration>,
 }
 
-/// Reads `300ms`, `2s`, `1h30m` or `2d`.
+/// Parses a duration such as `300ms`, `2s`, `1h30m` or `2d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     crate::duration::parse(text)
-        .ok_or_else(|| format!("invalid duration {text:?}; expected one such as 90s, 1h30m or 2d"))
+        .ok_or_else(|| format!("invalid duration {text:?}; use a form like 90s, 1h30m or 2d"))
 }
 
-/// As Go reads it; an empty variable is false.
+/// Parses a boolean like Go. An empty environment variable is false.
 fn boolean(text: &str) -> Result<bool, &'static str> {
     match text.to_lowercase().as_str() {
         "1" | "t" | "true" => Ok(true),
@@ -114,7 +114,7 @@ pub fn interrupted(error: impl std::fmt::Display) -> Failure {
     Failure::new(Exit::Interrupted, error)
 }
 
-/// The error alone says only that it is a transport error.
+/// Formats an error with its causes. tonic's own message is just "transport error".
 fn because(error: &tonic::transport::Error) -> String {
     let chain = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
     let mut causes: Vec<String> = chain.map(ToString::to_string).collect();
@@ -122,7 +122,7 @@ fn because(error: &tonic::transport::Error) -> String {
     causes.join(": ")
 }
 
-/// As clientv3 shows a status.
+/// Converts a gRPC status to a failure, formatted like etcd's clientv3.
 pub fn of_status(status: tonic::Status) -> Failure {
     let (code, text) = (status.code(), status.message());
     match text.starts_with("etcdserver:") {
@@ -132,12 +132,12 @@ pub fn of_status(status: tonic::Status) -> Failure {
 }
 
 impl Connection {
-    /// Whether a flag or a variable names endpoints.
+    /// Returns true if endpoints were set by a flag or environment variable.
     pub fn has_endpoints(&self) -> bool {
         self.endpoints.is_some()
     }
 
-    /// One that no flag or variable has a say in.
+    /// Returns default options that ignore flags and environment variables.
     pub fn plain() -> Connection {
         Connection { dial_timeout: Duration::from_secs(5), ..Connection::default() }
     }
@@ -147,17 +147,17 @@ impl Connection {
         endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).collect()
     }
 
-    /// The same without passwords, for messages.
+    /// Returns the endpoints with credentials redacted, for messages.
     pub fn redacted_endpoints(&self) -> Vec<String> {
         self.endpoints().into_iter().map(redact_url).collect()
     }
 
-    /// Whether endpoints or a client certificate are given.
+    /// Returns true if endpoints or a client certificate are configured.
     pub fn names_a_cluster(&self) -> bool {
         self.endpoints.is_some() || !self.cert.is_empty()
     }
 
-    /// Has it connect to these members, with a certificate that they know.
+    /// Sets the endpoints, the CA and the client certificate.
     pub fn go_to(&mut self, urls: &[String], authority: &Path, client: &Pair) {
         self.endpoints = Some(urls.join(","));
         let file = |path: &Path| path.display().to_string();
@@ -165,12 +165,12 @@ impl Connection {
             (file(authority), file(&client.cert), file(&client.key));
     }
 
-    /// Runs the command for as long as it may take.
+    /// Runs `command` under `--command-timeout`.
     pub async fn within_limit<T>(
         &self,
         command: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        // The time that typing takes does not count.
+        // Prompt for the password first, so that typing does not count against the timeout.
         self.login()?;
         match self.command_timeout {
             None => command.await,
@@ -184,8 +184,7 @@ impl Connection {
         }
     }
 
-    /// A connection to the first endpoint that knows of a leader; if none does, to the first that
-    /// answers.
+    /// Connects to the first endpoint that has a leader, or else to the first that responds.
     pub async fn dial_any(&self) -> Result<Channel, Failure> {
         self.login()?;
         let (mut leaderless, mut failures) = (None, Vec::new());
@@ -206,15 +205,14 @@ impl Connection {
         leaderless.ok_or_else(|| all.unwrap_or_else(|| interrupted("no endpoints available")))
     }
 
-    /// Whether a member would serve a client that asks for one with a leader. The error is the end
-    /// of a sentence about its address.
+    /// Returns whether the member has a leader. The error is a suffix to append to its endpoint.
     async fn has_leader(&self, channel: &Channel) -> Result<bool, String> {
         let mut request = Request::new(HealthCheckRequest::default());
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut health = HealthClient::new(channel.clone());
         let answer = timeout(self.dial_timeout, health.check(request)).await;
-        let Err(status) = answer.map_err(|_| " does not answer")? else { return Ok(true) };
-        // A status that the member has sent has no source.
+        let Err(status) = answer.map_err(|_| " timed out")? else { return Ok(true) };
+        // Only transport errors have a source; a status sent by the member does not.
         let broken = std::error::Error::source(&status).and_then(|it| it.downcast_ref());
         broken.map_or(Ok(false), |error| Err(format!(": {}", because(error))))
     }
@@ -242,10 +240,10 @@ impl Connection {
             }
             .map_err(refused)?;
         }
-        // `connect_timeout` is for TCP alone: a hung process takes the connection and says nothing.
+        // `connect_timeout` covers only TCP, and a hung process still accepts connections.
         let connected = timeout(self.dial_timeout, endpoint.connect()).await;
         let silent =
-            || interrupted(format!("{} does not answer", redact_url(&endpoint.uri().to_string())));
+            || interrupted(format!("{} timed out", redact_url(&endpoint.uri().to_string())));
         connected.map_err(|_| silent())?.map_err(|error| at(because(&error)))
     }
 
@@ -253,7 +251,7 @@ impl Connection {
         self.insecure_skip_tls_verify != Some(true)
     }
 
-    /// The flags that name TLS files, as they were given.
+    /// Formats the TLS file flags that are set, for error messages.
     fn tls_files(&self) -> String {
         let files = [("cacert", &self.cacert), ("cert", &self.cert), ("key", &self.key)];
         let given = files.iter().filter(|(_, file)| !file.is_empty());
@@ -278,10 +276,10 @@ impl Connection {
         Ok(config)
     }
 
-    /// Name and password, if there is a name. The first call reads or asks for the password.
+    /// Returns the user name and password, if a user is set. The first call may prompt.
     ///
     /// # Errors
-    /// As [`password::resolve`].
+    /// See [`password::resolve`].
     pub fn login(&self) -> Result<Option<(&str, &str)>, Failure> {
         let (name, password) = match self.login.get() {
             Some(login) => login,
@@ -294,7 +292,7 @@ impl Connection {
         Ok((!self.user.is_empty()).then_some((name, password)))
     }
 
-    /// The token that a user has after a login; `None` without a login or authentication.
+    /// Authenticates and returns the token; `None` if no user is set or authentication is disabled.
     pub async fn token(&self, channel: Channel) -> Result<Option<MetadataValue<Ascii>>, Failure> {
         let Some((name, password)) = self.login()? else { return Ok(None) };
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
@@ -302,22 +300,22 @@ impl Connection {
         token
             .map(|it| it.parse())
             .transpose()
-            .map_err(|_| interrupted("the token is not valid text"))
+            .map_err(|_| interrupted("the token is not valid ASCII"))
     }
 
-    /// What makes the calls of a client those of the user, if there is one.
+    /// Returns an interceptor that authenticates calls as the configured user, if any.
     ///
     /// # Errors
-    /// As [`Connection::token`].
+    /// See [`Connection::token`].
     pub async fn as_user(&self, channel: Channel) -> Result<AsUser, Failure> {
         self.token(channel).await.map(AsUser)
     }
 }
 
-/// Gets a token; `None` if authentication is not enabled.
+/// Requests a token. Returns `None` if authentication is disabled.
 ///
 /// # Errors
-/// The login is refused, or not answered.
+/// Fails if the credentials are rejected or the call fails.
 pub async fn authenticate(
     channel: Channel,
     request: AuthenticateRequest,
@@ -328,7 +326,7 @@ pub async fn authenticate(
     }
 }
 
-/// Adds a token to each call, if there is one.
+/// An interceptor that adds the auth token, if any, to each call.
 #[derive(Clone, Default)]
 pub struct AsUser(Option<MetadataValue<Ascii>>);
 

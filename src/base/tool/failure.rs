@@ -1,4 +1,4 @@
-//! Ending a tool as etcd's would end: with the same exit statuses and kind of messages.
+//! Tool failures, with the same exit codes and message style as etcdctl and etcdutl.
 
 use std::{fmt::Display, process::ExitCode};
 
@@ -12,7 +12,7 @@ pub enum Exit {
     BadArguments = 128,
 }
 
-/// Why a tool ends without having done its work.
+/// A tool's exit code and error message.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Failure {
     pub exit: Exit,
@@ -25,12 +25,12 @@ impl Failure {
     }
 }
 
-/// A failure with the general exit status.
+/// Creates a failure with the generic exit code 1.
 pub fn failed(error: impl Display) -> Failure {
     Failure::new(Exit::Error, error)
 }
 
-/// Says what went wrong as etcd's tools do.
+/// Prints a tool's output, or its error in etcdctl's format, and returns the exit code.
 pub fn end(outcome: Result<String, Failure>) -> anyhow::Result<ExitCode> {
     match outcome {
         Ok(text) => Ok(super::print(&text)),

@@ -1,4 +1,4 @@
-//! Where a tool gets a user's password: a flag, a file, the user's name, or a prompt.
+//! Password input for the tools: from a flag, a file, `user:password` or a prompt.
 
 use std::{
     io::{self, BufRead, IsTerminal, Read},
@@ -11,14 +11,14 @@ use super::{
 };
 use crate::small_file;
 
-/// Bytes that are read from standard input for one password.
+/// Maximum length of a password read from stdin.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// The name and the password. As in etcdctl, `user` is split at its first colon only if no password
-/// is given otherwise. A file takes precedence over `password`, which may come from a variable.
+/// Returns the user name and password. As in etcdctl, `user` is split at its first colon only if no
+/// password is supplied separately. `file` overrides `password`, which may be from the environment.
 ///
 /// # Errors
-/// The file or the terminal can't be read, or the file has not exactly one line.
+/// Fails if the file or terminal is unreadable, or the file does not have exactly one line.
 pub fn resolve(
     user: &str,
     password: Option<&str>,
@@ -33,25 +33,25 @@ pub fn resolve(
             return Ok((name.into(), password.into()));
         }
         (None, None, None) if !user.is_empty() => ask(user)
-            .map_err(|error| failed(format!("cannot ask for a password: {}", plain(&error))))?,
+            .map_err(|error| failed(format!("failed to read password: {}", plain(&error))))?,
         (None, password, _) => password.unwrap_or_default().to_owned(),
     };
     Ok((user.to_owned(), password))
 }
 
-/// Spaces may be part of a password, so only line ends are removed.
+/// Reads a password file. Strips only line endings, because a password may contain spaces.
 fn of_file(path: &Path) -> Result<String, Failure> {
     let wrong = |why: &str| failed(format!("password file {}: {why}", path.display()));
     let text = small_file::read_text(path).map_err(|error| wrong(&plain(&error)))?;
     let mut lines = text.split(['\r', '\n']).filter(|line| !line.trim().is_empty());
     match (lines.next(), lines.next()) {
         (Some(password), None) => Ok(password.to_owned()),
-        (None, _) => Err(wrong("it is empty")),
-        (Some(_), Some(_)) => Err(wrong("it has more than one line")),
+        (None, _) => Err(wrong("file is empty")),
+        (Some(_), Some(_)) => Err(wrong("expected a single line")),
     }
 }
 
-/// Without a terminal, the password is the next line of standard input, as for etcdctl.
+/// Prompts for a password. Without a terminal, reads the next line of stdin, like etcdctl.
 fn ask(user: &str) -> io::Result<String> {
     if io::stdin().is_terminal() {
         return rpassword::prompt_password(format!("Password for {user}: "));
@@ -82,7 +82,7 @@ mod tests {
         for content in [&b"a b"[..], b"\xef\xbb\xbfa b\r\n\r\n", b"\xff\xfea\0 \0b\0\r\0"] {
             assert_eq!(read(content).unwrap(), "a b");
         }
-        assert!(read(b"\n").unwrap_err().ends_with("it is empty"));
-        assert!(read(b"a\nb").unwrap_err().ends_with("it has more than one line"));
+        assert!(read(b"\n").unwrap_err().ends_with("file is empty"));
+        assert!(read(b"a\nb").unwrap_err().ends_with("expected a single line"));
     }
 }

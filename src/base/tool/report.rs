@@ -1,12 +1,11 @@
-//! A report that is printed while it is made: as text, or as one JSON object. Its lists need not
-//! fit into memory.
+//! Streaming report output, as text or as one JSON object. Lists need not fit in memory.
 
 use serde_json::Value;
 
 use super::{Format, print};
 
-/// Its methods return what the caller is to print, in order. Dropping it ends the JSON object, so
-/// the output is valid even if the command fails halfway.
+/// Formats a report incrementally; the caller prints each returned string in order. Dropping it
+/// closes the JSON object, so the output is valid even if the command fails midway.
 pub struct Report {
     format: Format,
     position: Position,
@@ -25,7 +24,7 @@ impl Report {
         Report { format, position: Position::Start }
     }
 
-    /// Begins a list, which the next list or fields end.
+    /// Starts a list, which the next call to `list` or `fields` closes.
     #[must_use]
     pub fn list(&mut self, name: &str) -> String {
         match self.format {
@@ -34,7 +33,7 @@ impl Report {
         }
     }
 
-    /// An item of the current list.
+    /// Formats an item of the current list.
     #[must_use]
     pub fn item(&mut self, text: String, json: impl FnOnce() -> Value) -> String {
         if self.format == Format::Table {
@@ -45,7 +44,7 @@ impl Report {
         format!("{}\n    {}", if is_first { "" } else { "," }, json())
     }
 
-    /// A text, or the fields of a JSON object.
+    /// Returns `text`, or in JSON mode the fields of the object `json`.
     #[must_use]
     pub fn fields(&mut self, text: String, json: &Value) -> String {
         if self.format == Format::Table {

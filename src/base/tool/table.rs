@@ -1,4 +1,4 @@
-//! Tables for people.
+//! Plain-text table formatting.
 
 pub struct Column {
     heading: &'static str,
@@ -10,13 +10,13 @@ impl Column {
         Column { heading, is_right: false }
     }
 
-    /// For numbers.
+    /// Creates a right-aligned column, for numbers.
     pub fn right(heading: &'static str) -> Column {
         Column { heading, is_right: true }
     }
 }
 
-/// Headings over rows, as wide as they need to be, two blanks between.
+/// Formats headings and rows. Columns fit their contents and are separated by 2 spaces.
 pub fn table<const COLUMNS: usize>(
     columns: [Column; COLUMNS],
     rows: impl IntoIterator<Item = [String; COLUMNS]>,

@@ -1,37 +1,36 @@
-//! What members of different releases can send each other, and leave on their disks.
+//! Format versions, which gate features across releases.
 
 use std::fmt;
 
-/// One number for all that a newer release adds and an older one could not read: commands in the
-/// log, or a new meaning of an old one, and messages between members.
+/// A single version number for everything that older releases cannot read: new log commands,
+/// changed command semantics and new peer messages.
 ///
-/// A member that meets an unknown format refuses it or stops: skipping a command would make its
-/// data differ from the others'. So nothing of a newer format is written before every member has
-/// noted durably that it may come (`node/leader/formats.rs`). `proto/orrery/command.proto` lists
-/// what each adds.
+/// A member rejects an unknown format or stops, because skipping a command would make its data
+/// diverge. A newer format is therefore used only after every member has persisted that it expects
+/// it (`node/leader/formats.rs`). `proto/orrery/command.proto` lists what each format adds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Format(pub u16);
 
 impl Format {
-    /// What every release knows.
+    /// Supported by every release.
     pub const FIRST: Format = Format(2);
 
-    /// That of the commands about connected clusters.
+    /// Adds the migration commands.
     pub const CONNECTS: Format = Format(3);
 
-    /// That of a standby for the keys with a prefix.
+    /// Adds migration of a single key prefix.
     pub const PREFIXES: Format = Format(4);
 
-    /// That of budgets of request units.
+    /// Adds rate limits.
     pub const BUDGETS: Format = Format(5);
 
-    /// That of storage limits that are enforced when a command is applied.
+    /// Adds prefix quotas enforced at apply time.
     pub const LIMITS: Format = Format(6);
 
-    /// What this release knows.
+    /// The newest format that this release supports.
     pub const NEWEST: Format = Format(include!(concat!(env!("OUT_DIR"), "/newest_format")));
 
-    /// From a message, in which releases before this number was sent have none.
+    /// Converts a wire value. Releases that predate the field send 0, which maps to `FIRST`.
     pub fn from_wire(format: u32) -> Format {
         Format(u16::try_from(format).unwrap_or(u16::MAX)).max(Format::FIRST)
     }

@@ -1,13 +1,13 @@
-//! The kind of a key, by which keys are counted and compared.
+//! Groups keys into kinds by prefix, for statistics and consistency checks.
 
-/// Where Kubernetes keeps everything, with the kind as the next part of a key.
+/// Kubernetes' key prefix. The next path segment is the resource.
 pub const REGISTRY: &[u8] = b"/registry/";
 
-/// Kinds that are told apart; the keys of further ones count as others.
+/// Maximum number of distinct kinds. Further keys are grouped as "other".
 pub const KINDS_MAX: usize = 200;
 
-/// The first part of a key with its slash; of Kubernetes' keys, up to the resource. Empty if it has
-/// no such part.
+/// Returns the key's first path segment including its slash, or for Kubernetes keys the prefix
+/// through the resource. Returns an empty slice if there is none.
 pub fn kind_of(key: &[u8]) -> &[u8] {
     let part_from = |start: usize| {
         let slash = key.get(start..)?.iter().position(|byte| *byte == b'/')?;
@@ -17,7 +17,7 @@ pub fn kind_of(key: &[u8]) -> &[u8] {
         return part_from(1).unwrap_or_default();
     }
     let first = part_from(REGISTRY.len()).unwrap_or_default();
-    // Custom resources are below their group, whose name has a dot.
+    // Custom resources are nested under their API group, whose name contains a dot.
     if first.contains(&b'.') { part_from(first.len()).unwrap_or_default() } else { first }
 }
 

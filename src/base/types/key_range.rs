@@ -1,15 +1,15 @@
-//! Which keys a request is about.
+//! Key ranges addressed by requests.
 
 use bytes::Bytes;
 
-/// A set of neighbouring keys, in etcd's notation made explicit.
+/// A contiguous range of keys, decoded from etcd's `key` and `range_end`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyRange {
-    /// This key alone: the wire's empty `range_end`.
+    /// A single key: `range_end` is empty.
     One(Bytes),
     /// Keys in `[start, end)`; empty when `end <= start`.
     Between(Bytes, Bytes),
-    /// Every key from this one on: the wire's `range_end` of one NUL byte.
+    /// All keys from this one on: `range_end` is a single NUL byte.
     From(Bytes),
 }
 
@@ -24,7 +24,7 @@ impl KeyRange {
         }
     }
 
-    /// The smallest key that can be in the range.
+    /// Returns the inclusive lower bound.
     pub fn start(&self) -> &Bytes {
         match self {
             KeyRange::One(start) | KeyRange::Between(start, _) | KeyRange::From(start) => start,
@@ -48,10 +48,10 @@ mod tests {
     fn check(key: &'static str, range_end: &'static str, inside: &[&str], outside: &[&str]) {
         let range = KeyRange::from_wire(Bytes::from(key), Bytes::from(range_end));
         for key in inside {
-            assert!(range.contains(key.as_bytes()), "{range:?} has {key:?}");
+            assert!(range.contains(key.as_bytes()), "{range:?} must contain {key:?}");
         }
         for key in outside {
-            assert!(!range.contains(key.as_bytes()), "{range:?} has no {key:?}");
+            assert!(!range.contains(key.as_bytes()), "{range:?} must not contain {key:?}");
         }
     }
 

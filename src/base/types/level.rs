@@ -1,10 +1,10 @@
-//! How stale a read may be.
+//! Read consistency levels.
 
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Levels of consistency, the weakest first; docs/consistency.md says what each promises.
+/// Consistency levels, weakest first. docs/consistency.md defines their guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -37,6 +37,6 @@ impl FromStr for Level {
     fn from_str(text: &str) -> Result<Level, String> {
         let names = Level::ALL.map(Level::name).join(", ");
         let found = Level::ALL.into_iter().find(|level| level.name() == text);
-        found.ok_or_else(|| format!("{text:?} is no level: {names}"))
+        found.ok_or_else(|| format!("invalid level {text:?}; expected one of: {names}"))
     }
 }

@@ -1,8 +1,8 @@
-//! Positions in the Raft log and votes, in the form that the log files and the wire use.
+//! Raft log ids and votes, as stored in the log and sent on the wire.
 
-/// Names one entry of the Raft log: which node wrote it, in which term, and at which index.
+/// Identifies a Raft log entry by term, leader and index.
 ///
-/// Ordered by term, then writer, then index; committed entries are ordered by index alone as well.
+/// Ordered by those fields in turn. For committed entries this is the same as index order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
     pub term: u64,
@@ -11,13 +11,13 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// The leader or candidate that this member follows: that of the highest term it has seen.
+/// The leader or candidate that this member supports in the highest term it has seen.
 ///
-/// A member must never forget a vote that it gave, or one term could have two leaders.
+/// A granted vote must be durable; otherwise one term could have two leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Vote {
     pub term: u64,
     pub node: u64,
-    /// A quorum has granted this vote, so `node` is the leader of the term.
+    /// True once a quorum has granted the vote, making `node` the leader.
     pub committed: bool,
 }

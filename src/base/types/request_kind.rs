@@ -1,6 +1,6 @@
-//! Kinds of requests, by which they are counted and timed.
+//! Request types for metrics.
 
-/// What a request asks for, named as etcd names it.
+/// A request type. Variant names are used as metric labels and must match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     Range,

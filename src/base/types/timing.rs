@@ -1,8 +1,8 @@
-//! How soon members take a leader for lost.
+//! Raft timing parameters.
 
 use std::time::Duration;
 
-/// Heartbeat interval and election timeout, as etcd's flags of these names have them.
+/// Heartbeat interval and election timeout, with the same meaning as etcd's flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat: Duration,

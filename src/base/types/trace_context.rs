@@ -1,19 +1,19 @@
-//! The name of a span, by which other tasks and processes add to its trace.
+//! Trace context, propagated between tasks and members.
 
-/// A span of a recorded trace, as tasks and processes other than its own know it.
+/// Identifies a sampled span to other tasks and processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceContext {
     pub trace: [u8; 16],
     pub span: [u8; 8],
-    /// The span is another process's.
+    /// True if the span belongs to another process.
     pub is_remote: bool,
 }
 
 impl TraceContext {
-    /// Length of its encoding.
+    /// The encoded length.
     pub const BYTES: usize = 24;
 
-    /// As members send it to each other: the ids of trace and span.
+    /// Encodes the trace id and span id for the peer protocol.
     pub fn encode(&self) -> [u8; TraceContext::BYTES] {
         let mut out = [0; TraceContext::BYTES];
         out[..16].copy_from_slice(&self.trace);
@@ -21,7 +21,7 @@ impl TraceContext {
         out
     }
 
-    /// What another process has encoded; `None` for what names no span.
+    /// Decodes a remote context. Returns `None` if the length is wrong or an id is zero.
     pub fn decode(bytes: &[u8]) -> Option<TraceContext> {
         let (trace, span) = bytes.split_first_chunk()?;
         let span = span.try_into().ok()?;
@@ -29,7 +29,7 @@ impl TraceContext {
         (context.trace != [0; 16] && context.span != [0; 8]).then_some(context)
     }
 
-    /// The same span, when it is in this process after all.
+    /// Marks the span as belonging to this process.
     pub fn as_local(self) -> TraceContext {
         TraceContext { is_remote: false, ..self }
     }

@@ -1,10 +1,10 @@
-//! Versions of etcd's protocol, as a cluster agrees on one.
+//! The etcd cluster version.
 
 use std::fmt;
 
-/// A version of etcd without its patch number: all that a cluster agrees on.
+/// An etcd major and minor version. The patch number is not part of the cluster version.
 ///
-/// Printed as etcd prints it, with a patch number of 0: `3.7.0`.
+/// Displayed as in etcd, with patch number 0: `3.7.0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
     pub major: u32,
@@ -12,11 +12,11 @@ pub struct Version {
 }
 
 impl Version {
-    /// What a cluster begins with while it does not know the versions of all its members.
+    /// The initial cluster version, used until the versions of all members are known.
     pub const OLDEST: Version = Version { major: 3, minor: 0 };
 
-    /// Reads a semantic version, `3.7.1-rc.0+build`, and keeps its first two numbers; or those two
-    /// numbers alone.
+    /// Parses `major.minor`, or a semantic version such as `3.7.1-rc.0+build`, of which only major
+    /// and minor are kept.
     pub fn parse(text: &str) -> Option<Version> {
         Version::semantic(text).or_else(|| Version::semantic(&format!("{text}.0")))
     }
@@ -33,12 +33,12 @@ impl Version {
         numbers.next().is_none().then_some(Version { major, minor })
     }
 
-    /// The version that a cluster of this one may go back to.
+    /// Returns the version that this one can be downgraded to.
     pub fn previous(self) -> Option<Version> {
         Some(Version { minor: self.minor.checked_sub(1)?, ..self })
     }
 
-    /// The two numbers, `3.7`: how answers and log lines name a cluster's version.
+    /// Formats as `3.7`, the form used in responses and log lines.
     pub fn short(self) -> String {
         format!("{}.{}", self.major, self.minor)
     }
@@ -50,7 +50,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// Digits alone: `+3` or ` 3`, which are numbers elsewhere, are not part of a version.
+/// Parses digits only, rejecting forms such as `+3` and ` 3`.
 fn number(text: &str) -> Option<u32> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }

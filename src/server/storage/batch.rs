@@ -1,4 +1,4 @@
-//! Changes that are written together, and can be read before that.
+//! Atomic write batches with read-your-writes.
 
 use std::cell::RefCell;
 
@@ -14,28 +14,28 @@ use super::{
 };
 use base::types::{LogId, Revision};
 
-/// Changes on top of a snapshot. Nothing is stored until [`Batch::write`].
+/// Pending changes on top of a snapshot. Nothing is stored until [`Batch::write`].
 pub struct Batch<'a> {
     snapshot: &'a Snapshot,
     changes: Overlay,
     key_changes: Vec<KeyChange>,
     uncounted_up_to: Option<Revision>,
-    /// What `changes` does to the versions of keys, in order.
+    /// Pending updates to the latest-version cache, in order.
     version_changes: Vec<(Fingerprint, Change)>,
     searches: RefCell<Searches<'a>>,
 }
 
-/// Searches for stored versions.
+/// State reused across lookups of stored versions.
 #[derive(Default)]
 struct Searches<'a> {
-    /// Kept between searches: making an iterator costs more than a seek.
+    /// Reused, because creating an iterator costs more than a seek.
     seeker: Option<DBRawIterator<'a>>,
-    /// The previous search, since most keys are looked up twice: to compare them and then to write.
+    /// The previous lookup. Most keys are looked up twice: for a compare and then for the write.
     latest: Option<Search>,
 }
 
-/// The newest stored version of a user key up to a revision, which is also the one for the
-/// revisions in between.
+/// A user key's latest stored version as of `rev`. Also valid for any revision between the
+/// version's own and `rev`.
 struct Search {
     key: Vec<u8>,
     at: Revision,
@@ -54,8 +54,8 @@ impl<'a> Batch<'a> {
         self.note(table, key, |_| Change::Added);
     }
 
-    /// Puts a version of a user key that is newer than all its others, and is soon looked for.
-    /// `key` is [`tables::escaped`].
+    /// Puts a user key's new latest version, and caches it for upcoming lookups. `key` must be
+    /// encoded by [`tables::escape`].
     pub fn put_newest(&mut self, key: &[u8], at: Revision, row: Bytes) {
         self.changes.insert(Table::Versions.key(&tables::version_key(key, at)), Some(row.clone()));
         self.note_version(key, Change::Newest((at, row)));
@@ -66,13 +66,13 @@ impl<'a> Batch<'a> {
         self.note(table, key, Change::Removed);
     }
 
-    /// Deletes a row of [`Table::Versions`] whose user key has a newer one, which costs less.
+    /// Deletes a superseded row of [`Table::Versions`]. Cheaper, since it needs no cache update.
     pub fn delete_replaced(&mut self, key: &[u8]) {
         fail::fail_point!("replaced-versions-stay", |_| ());
         self.changes.insert(Table::Versions.key(key), None);
     }
 
-    /// Keeps what has been done to a row if it is a version.
+    /// Queues a cache update if the row belongs to [`Table::Versions`].
     fn note(&mut self, table: Table, key: &[u8], change: impl FnOnce(Revision) -> Change) {
         if table == Table::Versions
             && let Some((key, main)) = tables::parse_version_key(key)
@@ -88,31 +88,31 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Records for the [`Census`] that this batch creates or deletes a user key.
+    /// Records the creation or deletion of a user key for the [`KeyCountCache`].
     pub fn count(&mut self, change: KeyChange) {
         self.key_changes.push(change);
     }
 
-    /// Tells the [`Census`] that keys up to a revision were created and deleted without a record.
+    /// Resets the [`KeyCountCache`] on write, because keys changed untracked up to `up_to`.
     pub fn forget_counts(&mut self, up_to: Revision) {
         self.uncounted_up_to = Some(up_to);
     }
 
-    /// Records the newest entry that is applied once this batch is written.
+    /// Records the last entry that this batch applies.
     pub fn put_applied(&mut self, id: LogId) {
         self.put(Table::Meta, &MetaKey::Applied.key(), tables::encode_log_id(id).to_vec());
     }
 
-    /// Records the newest Raft membership, with the entry that it came from.
+    /// Records the latest Raft membership and the id of its entry.
     pub fn put_membership(&mut self, id: LogId, membership: &[u8]) {
         let row = [&tables::encode_log_id(id), membership].concat();
         self.put(Table::Meta, &MetaKey::Membership.key(), row);
     }
 
-    /// Stores all changes or none, in the store that the snapshot was taken from: if another
-    /// snapshot was installed meanwhile, they are lost with that store.
+    /// Writes all changes atomically to the snapshot's generation. If a Raft snapshot was installed
+    /// in the meantime, they are discarded with that generation.
     pub fn write(self) -> Result<(), Error> {
-        // A witness drops what a change of the cluster did to the keys.
+        // A witness discards the effects of cluster commands on client data.
         let scope = self.snapshot.scope();
         let rows = self.changes.iter().filter(|(key, _)| scope.has(key));
         let generation = self.snapshot.generation();
@@ -128,7 +128,7 @@ impl<'a> Batch<'a> {
         written
     }
 
-    /// [`Rows::newest_version`] of the stored rows, without this batch's changes.
+    /// Like [`Rows::newest_version`], but ignores this batch's changes.
     fn stored_version(&self, key: &[u8], at: Revision) -> Result<Option<Found>, Error> {
         if let Some(found) = self.snapshot.generation().newest.at(key, at) {
             return Ok(Some(found));
@@ -172,7 +172,7 @@ impl Rows for Batch<'_> {
         if let Some(row) = row {
             return Ok(Some((main, row.clone())));
         }
-        // Rows that this batch has removed are in the way.
+        // This batch deleted the candidate, so fall back to a merged cursor.
         snapshot::first_version(self, key, at)
     }
 

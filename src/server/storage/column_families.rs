@@ -1,13 +1,13 @@
-//! Which of RocksDB's column families holds a row.
+//! Mapping of rows to RocksDB column families.
 //!
-//! In format 1 all rows are in the default one. Each file that is flushed then reaches from the
-//! first table to the last, and merging it rewrites all values in between. In format 2 the rows of
-//! [`Table::Revisions`] have a family of their own: they come in the order of their keys, so its
-//! files don't overlap, and change levels without being written again.
+//! In format 1 all rows are in the default family. Every flushed file then spans all tables, and
+//! compacting it rewrites all values in between. Format 2 gives [`Table::Revisions`] its own
+//! family. Its rows are written in key order, so its files do not overlap and move between levels
+//! without being rewritten.
 //!
-//! Converting moves no row. The second family begins after the last revision that is stored, and
-//! its name says where; older revisions stay where they are until they are compacted. Both families
-//! are flushed together, so a crash leaves them at the same moment.
+//! Upgrading moves no rows. The revisions family starts after the last stored revision, and its
+//! name encodes that start key; older revisions stay in the default family until they are
+//! compacted. Both families are flushed atomically, so they are consistent after a crash.
 
 use std::path::Path;
 
@@ -15,22 +15,22 @@ use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, Options, ReadOptions
 
 use super::{Error, engine::engine_error, tables::Table};
 
-/// Followed by the first key of the second family, in hexadecimal.
+/// Name prefix of the revisions family. Its start key follows in hex.
 const NAME_PREFIX: &str = "revisions-from-";
 
-/// Where the rows of [`Table::Revisions`] begin and end.
+/// The key bounds of [`Table::Revisions`].
 const REVISIONS: [u8; 1] = [Table::Revisions as u8];
 const AFTER_REVISIONS: [u8; 1] = [Table::Revisions as u8 + 1];
 
-/// How a store arranges its rows. The rows themselves, and so snapshots, are the same in all.
+/// The column family layout. Row encodings, and therefore snapshots, are the same in all formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// The only one that release 0.1.0 opens.
+    /// The only format that release 0.1.0 can open.
     One = 1,
     Two = 2,
 }
 
-/// The families of one RocksDB.
+/// The column families of one database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Families(Option<Second>);
 
@@ -40,38 +40,38 @@ struct Second {
     from: Vec<u8>,
 }
 
-/// Consecutive keys that are in one family.
+/// A contiguous key range within one column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stretch<'a> {
     pub(super) family: &'a str,
-    /// Where the next one begins; `None` for the last.
+    /// Start of the next range; `None` for the last.
     pub(super) end: Option<&'a [u8]>,
 }
 
 impl Format {
     pub const NEWEST: Format = Format::Two;
 
-    /// `None` if this program does not know it.
+    /// Returns `None` if this release does not support the format.
     pub fn of(number: u64) -> Option<Format> {
         [Format::One, Format::Two].into_iter().find(|format| *format as u64 == number)
     }
 }
 
 impl Families {
-    /// Those of an existing RocksDB.
+    /// Reads the families of an existing database.
     pub(super) fn list(options: &Options, path: &Path) -> Result<Families, Error> {
         let refused = |what: String| Error::Files { path: path.into(), what };
         let names = DB::list_cf(options, path).map_err(|error| refused(error.to_string()))?;
-        // RocksDB refuses to open if that leaves any out.
+        // RocksDB itself fails to open if an unknown family is omitted here.
         Ok(Families(names.into_iter().find_map(Second::named)))
     }
 
-    /// Those of a RocksDB without rows.
+    /// Returns the families for a new database.
     pub(super) fn of_empty(format: Format) -> Families {
         Families((format == Format::Two).then(|| Second::from(REVISIONS.to_vec())))
     }
 
-    /// Those by which a RocksDB of format 1 becomes one of format 2.
+    /// Returns the families that upgrade `db` from format 1 to format 2.
     pub(super) fn after(db: &DB) -> Result<Families, Error> {
         let mut options = ReadOptions::default();
         options.set_total_order_seek(true);
@@ -87,12 +87,12 @@ impl Families {
         if self.0.is_some() { Format::Two } else { Format::One }
     }
 
-    /// The name of the family of revisions, if there is one.
+    /// Returns the name of the revisions family, if any.
     pub(super) fn second(&self) -> Option<&str> {
         self.0.as_ref().map(|second| second.name.as_str())
     }
 
-    /// The one that a stored key belongs to.
+    /// Returns the range that contains a full key.
     pub(super) fn stretch(&self, key: &[u8]) -> Stretch<'_> {
         let (family, end) = match &self.0 {
             Some(Second { from, .. }) if key < from.as_slice() => {
@@ -106,15 +106,15 @@ impl Families {
         Stretch { family, end }
     }
 
-    /// All families of the RocksDB that was opened with these.
+    /// Returns the handles of all families. `db` must have been opened with them.
     pub(super) fn all<'a>(&'a self, db: &'a DB) -> impl Iterator<Item = &'a ColumnFamily> {
         [DEFAULT_COLUMN_FAMILY_NAME].into_iter().chain(self.second()).map(|name| named(db, name))
     }
 }
 
-/// One of the families that a RocksDB was opened with.
+/// Returns the handle of a family that `db` was opened with.
 pub(super) fn named<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
-    db.cf_handle(name).expect("it was opened with its families")
+    db.cf_handle(name).expect("column family is open")
 }
 
 impl Second {

@@ -1,4 +1,4 @@
-//! Walking the rows of one table, with a batch's changes laid over what is stored.
+//! A table cursor that merges a batch's pending changes with the stored rows.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -9,25 +9,25 @@ use bytes::Bytes;
 
 use super::{Caching, Error, Snapshot, raw_iterator::Walker, tables::Table};
 
-/// A batch's changes: full keys with their new value, or `None` for a removed row.
+/// A batch's pending changes by full key. `None` is a deletion.
 pub(super) type Overlay = BTreeMap<Vec<u8>, Option<Bytes>>;
 
-/// Where the requested rows end. A search steps over all removed rows that are still on disk, up to
-/// the next existing one: this keeps it from going beyond the rows that were asked for.
+/// The upper bound of an iteration. RocksDB skips tombstones up to the next live row, so without a
+/// bound a seek could scan far past the requested rows.
 #[derive(Clone, Copy, Debug)]
 pub enum End<'a> {
     OfTable,
-    /// Before the first row at or after this key.
+    /// Stops before this key.
     Before(&'a [u8]),
-    /// After the rows whose keys begin with this.
+    /// Stops after the keys with this prefix.
     OfPrefix(&'a [u8]),
 }
 
-/// Rows of one table in order of their keys.
+/// Iterates over one table in key order.
 pub struct Cursor<'a> {
     snapshot: &'a Snapshot,
     table: Table,
-    /// The first full key after the rows.
+    /// The exclusive upper bound, as a full key.
     end: Vec<u8>,
     stored: Walker<'a>,
     overlay: Option<&'a Overlay>,
@@ -46,7 +46,7 @@ enum At<'a> {
 static NO_OVERLAY: Overlay = Overlay::new();
 
 impl End<'_> {
-    /// The first full key after the rows of a table with this end.
+    /// Returns the exclusive upper bound in `table`, as a full key.
     pub(super) fn key(self, table: Table) -> Vec<u8> {
         let prefix: &[u8] = match self {
             End::OfTable => &[],
@@ -54,7 +54,7 @@ impl End<'_> {
             End::OfPrefix(prefix) => prefix,
         };
         let mut end = table.key(prefix);
-        // The table's number is smaller than that, so something is left.
+        // The table id is below 0xFF, so the key never becomes empty.
         while end.pop_if(|last| *last == u8::MAX).is_some() {}
         if let Some(last) = end.last_mut() {
             *last += 1;
@@ -72,7 +72,7 @@ impl<'a> Cursor<'a> {
         Cursor::with(Caching::Fill, snapshot, (table, end), overlay)
     }
 
-    /// For a single pass over everything, which must not push out of the cache what requests need.
+    /// Creates a cursor for a full table scan that does not populate the block cache.
     pub(super) fn aside(snapshot: &'a Snapshot, table: Table) -> Cursor<'a> {
         Cursor::with(Caching::Spare, snapshot, (table, End::OfTable), None)
     }
@@ -97,7 +97,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Goes to the first row at or after `key`.
+    /// Moves to the first row at or after `key`.
     pub fn seek(&mut self, key: &[u8]) -> Result<(), Error> {
         let full = self.table.key(key);
         self.stored.seek(&full);
@@ -108,7 +108,7 @@ impl<'a> Cursor<'a> {
         self.settle()
     }
 
-    /// Goes to the next row; stays at the end after the last one.
+    /// Advances to the next row. No-op at the end.
     pub fn step(&mut self) -> Result<(), Error> {
         self.snapshot.between_rows()?;
         match self.at {
@@ -119,7 +119,7 @@ impl<'a> Cursor<'a> {
         self.settle()
     }
 
-    /// Key and value of the current row; `None` after the last one.
+    /// Returns the current key and value, or `None` at the end.
     pub fn row(&self) -> Option<(&[u8], &[u8])> {
         let (key, value) = match self.at {
             At::Stored => self.stored.row()?,
@@ -129,7 +129,7 @@ impl<'a> Cursor<'a> {
         Some((&key[1..], value))
     }
 
-    /// The key alone, which costs less.
+    /// Returns only the current key, which is cheaper than [`Cursor::row`].
     pub fn key(&self) -> Option<&[u8]> {
         match self.at {
             At::Stored => self.stored.key()?.get(1..),
@@ -143,8 +143,8 @@ impl<'a> Cursor<'a> {
         self.next_changed = next.filter(|(key, _)| *key < self.end.as_slice());
     }
 
-    /// Chooses between the stored row and the changed one: the smaller key, or the changed one of
-    /// two with the same key.
+    /// Positions the cursor on the smaller of the stored and pending keys. A pending change shadows
+    /// a stored row with the same key.
     fn settle(&mut self) -> Result<(), Error> {
         loop {
             let stored = self.stored.key();

@@ -1,8 +1,8 @@
-//! Rewriting all files without the rows that were removed.
+//! Defragmentation: a full manual compaction that drops deleted rows.
 //!
-//! RocksDB deletes the inputs of a compaction only when no iterator reads them any more. Beside a
-//! long read, a rewrite would therefore need as much free space as the store takes. On a disk that
-//! lacks this, it goes key range by key range, and waits for the readers in between.
+//! RocksDB deletes a compaction's input files only when no iterator uses them. During a long read,
+//! a full compaction would therefore need as much free space as the store's size. If the disk lacks
+//! that, it proceeds one key range at a time and waits for readers in between.
 
 use std::{
     path::Path,
@@ -18,18 +18,18 @@ use super::{
     Error, Unit, column_families, engine::engine_error, free_bytes, generation::Generation,
 };
 
-/// How long one step waits for readers to release replaced files.
+/// How long one step waits for readers to release obsolete files.
 const READERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 const READERS_POLL: Duration = Duration::from_millis(20);
 
 impl Generation {
-    /// Returns false if it stopped early because readers kept the space that it needs.
+    /// Compacts all files. Returns false if it stopped early because readers pin needed space.
     pub(super) fn reclaim(&self) -> Result<bool, Error> {
         self.flush()?;
         let mut options = CompactOptions::default();
-        // Other compactions may continue meanwhile, and the last level is rewritten, too: it holds
-        // most of the removed rows.
+        // Allow concurrent compactions, and include the bottommost level, which holds most of the
+        // deleted rows.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         let tight = self.path().filter(|dir| !has_room(dir, 2 * self.file_bytes()));
@@ -59,7 +59,7 @@ impl Generation {
         Ok(true)
     }
 
-    /// Waits until the disk has room for a step, or no replaced file is left. False at a timeout.
+    /// Waits until a step fits on the disk or no obsolete files remain. Returns false on timeout.
     fn wait_for_readers(&self, dir: &Path) -> bool {
         let deadline = Instant::now() + READERS_TIMEOUT;
         let live = || self.stored().number(properties::LIVE_SST_FILES_SIZE);
@@ -73,13 +73,13 @@ impl Generation {
     }
 }
 
-/// Whether `bytes` can be written without using the space of two compactions.
+/// Returns true if writing `bytes` still leaves enough free space for 2 compactions.
 fn has_room(dir: &Path, bytes: u64) -> bool {
     let needed = bytes + 2 * Unit::of(dir).compaction_bytes();
     free_bytes(dir).ok().is_none_or(|free| free >= needed)
 }
 
-/// Keys that divide a family into ranges with about `step_bytes` of files each.
+/// Returns keys that split a column family into ranges of about `step_bytes` each.
 fn step_ends(mut files: Vec<LiveFile>, family: &str, step_bytes: u64) -> Vec<Vec<u8>> {
     files.retain(|file| file.column_family_name == family);
     files.sort_by(|one, other| one.end_key.cmp(&other.end_key));

@@ -1,6 +1,6 @@
-//! The directory of a store: `state-<n>/` for each generation, and the file `CURRENT` that names
-//! the current one. `CURRENT` is replaced by a rename, so a crash leaves either the old name or the
-//! new one. From format 2 on the name is followed by ` format <n>`, which older programs refuse.
+//! The store's directory: one `state-<n>/` per generation, and a `CURRENT` file that names the
+//! active one. `CURRENT` is replaced atomically by a rename. Since format 2 the name is followed by
+//! ` format <n>`, which makes older releases reject the store.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -40,7 +40,7 @@ impl Directory {
         self.path.join(format!("{PREFIX}{number}"))
     }
 
-    /// The current generation and its format; `None` if there is none yet.
+    /// Returns the current generation and its format, or `None` if there is none yet.
     pub(super) fn current(&self) -> Result<Option<(u64, Format)>, Error> {
         let path = self.path.join(CURRENT);
         let text = match fs::read_to_string(&path) {
@@ -55,14 +55,14 @@ impl Directory {
             (Some(number), Some(format)) => return Ok(Some((number, format))),
             (None, _) => format!("names no generation: {text:?}"),
             (Some(_), None) => format!(
-                "names a store of format {format}; this program reads formats 1 to {}",
+                "store has format {format}; this release supports formats 1 to {}",
                 Format::NEWEST as u64
             ),
         };
         Err(Error::Files { path, what })
     }
 
-    /// All generations that have a directory.
+    /// Returns the numbers of all generations on disk.
     pub(super) fn generations(&self) -> Result<Vec<u64>, Error> {
         let failed = |error: io::Error| files_error(&self.path, &error);
         let mut numbers = Vec::new();
@@ -74,7 +74,7 @@ impl Directory {
         Ok(numbers)
     }
 
-    /// Removes what an interrupted import or switch left behind.
+    /// Removes the generations left by an interrupted import or switch.
     pub(super) fn remove_others(&self, current: u64) -> Result<(), Error> {
         for number in self.generations()? {
             if number != current {
@@ -85,7 +85,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Durable on return. `step` is called after each step, since a crash could follow it.
+    /// Durably points `CURRENT` at a generation. Calls `step` at each crash point.
     pub(super) fn make_current(
         &self,
         (number, format): (u64, Format),
@@ -93,7 +93,7 @@ impl Directory {
     ) -> Result<(), Error> {
         let next = self.path.join(CURRENT_NEXT);
         let mut replace = || -> io::Result<()> {
-            // The entry of the generation's own directory must not be lost either.
+            // First make the generation's own directory entry durable.
             File::open(&self.path)?.sync_all()?;
             step("generation named");
             let mut file = File::create(&next)?;

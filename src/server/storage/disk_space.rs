@@ -1,36 +1,36 @@
-//! The space on a disk, and the sizes of files that follow from it.
+//! Disk space queries, and the file sizes derived from the disk size.
 
 use std::{fs::File, io, path::Path};
 
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 
-/// The size of a memtable, from which the other sizes are derived. It shrinks with the disk, so
-/// that the work under way always fits into the reserve:
+/// The memtable size, from which other sizes are derived. It scales down with the disk, so that
+/// in-flight work always fits in the reserve:
 ///
 /// | | units |
 /// | --- | --- |
-/// | the disk, at least | 128 |
-/// | the default reserve | 16 |
-/// | the output of one RocksDB compaction, at most | 12 |
-/// | a log segment | 2 |
-/// | a file of the store | 1 |
+/// | minimum disk size | 128 |
+/// | default reserve | 16 |
+/// | maximum output of one RocksDB compaction | 12 |
+/// | log segment | 2 |
+/// | SST file | 1 |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Unit(u64);
 
 impl Unit {
-    /// For disks from 4 GiB on.
+    /// The unit for disks of 4 GiB or more.
     pub(crate) const LARGEST: Unit = Unit(32 << 20);
 
     const SMALLEST_BYTES: u64 = 256 << 10;
     const PER_DISK: u64 = 128;
 
-    /// For the disk of a directory, or of its nearest ancestor if it does not exist yet.
+    /// Returns the unit for the disk of `dir`, or of its nearest existing ancestor.
     pub(crate) fn of(dir: &Path) -> Unit {
         let total = dir.ancestors().find_map(|dir| total_bytes(dir).ok());
         total.map_or(Unit::LARGEST, Unit::of_total)
     }
 
-    /// Some network file systems report a size of 0.
+    /// Returns the unit for a disk size. Some network file systems report 0, treated as large.
     fn of_total(bytes: u64) -> Unit {
         match bytes / Unit::PER_DISK {
             0 => Unit::LARGEST,
@@ -38,23 +38,23 @@ impl Unit {
         }
     }
 
-    /// So many units, in bytes.
+    /// Returns `count` units in bytes.
     pub(crate) fn times(self, count: u64) -> u64 {
         self.0 * count
     }
 
-    /// Bytes that one RocksDB compaction may write before it frees any: four files of level 0, and
-    /// up to twice the target size of the level below.
+    /// Returns the most that one RocksDB compaction writes before freeing space: 4 level-0 files
+    /// plus up to twice the target size of the next level.
     pub(crate) fn compaction_bytes(self) -> u64 {
         self.times(12)
     }
 }
 
-/// Whether more may be written to a large temporary file, which must leave room for the log and the
-/// store.
+/// Checks that a large temporary file can keep growing without starving the log and the store of
+/// space.
 ///
 /// # Errors
-/// [`io::ErrorKind::StorageFull`], or the disk can't be asked.
+/// Fails with [`io::ErrorKind::StorageFull`], or if the file system cannot be queried.
 pub(crate) fn check_room(file: &File) -> io::Result<()> {
     let disk = fstatvfs(file)?;
     match free(&disk) < Unit::of_total(total(&disk)).times(8) {
@@ -63,18 +63,18 @@ pub(crate) fn check_room(file: &File) -> io::Result<()> {
     }
 }
 
-/// Bytes that this process may still write.
+/// Returns the free space available to this process.
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(free(&statvfs(dir)?))
 }
 
-/// Bytes that a disk has, free or not.
+/// Returns the total size of the file system.
 pub(crate) fn total_bytes(dir: &Path) -> io::Result<u64> {
     Ok(total(&statvfs(dir)?))
 }
 
-/// One part in `parts` of the disk of a directory, in bytes, and at most `max_bytes`, which is also
-/// the result if the size is unknown or reported as 0.
+/// Returns 1/`parts` of the size of `dir`'s disk, capped at `max_bytes`. Returns `max_bytes` if the
+/// size is unknown or reported as 0.
 pub(crate) fn share_of_disk(dir: &Path, parts: u64, max_bytes: u64) -> u64 {
     let total = total_bytes(dir).ok().filter(|bytes| *bytes > 0);
     total.map_or(max_bytes, |total| max_bytes.min(total / parts))

@@ -18,10 +18,10 @@ use super::{
 };
 use base::types::LogId;
 
-/// Opens the generations of one place.
+/// Opens and creates the generations at one location.
 pub(super) struct Engine {
     place: Where,
-    /// Of the generations that it creates.
+    /// The format of newly created generations.
     pub(super) format: Format,
     tuning: Tuning,
 }
@@ -40,8 +40,8 @@ impl Engine {
         Ok(Engine { place, format, tuning: Tuning::new(dir) })
     }
 
-    /// The generation that was current when the store was last open, in this engine's format or a
-    /// later one. `step` is called after each step of a conversion, since a crash could follow it.
+    /// Opens the current generation, upgrading it if it is older than this engine's format. Calls
+    /// `step` at each crash point of the upgrade.
     pub(super) fn open_current(
         &self,
         step: &mut dyn FnMut(&'static str),
@@ -60,8 +60,8 @@ impl Engine {
         Ok(first)
     }
 
-    /// The current generation as it was at the last moment for which all files are there, if
-    /// `is_early_enough` accepts the newest entry applied by then. Otherwise nothing is changed.
+    /// Opens the current generation at the latest state for which all files exist, provided that
+    /// `can_replay` accepts its last applied entry. Otherwise changes nothing.
     pub(super) fn open_earlier(
         &self,
         is_early_enough: impl FnOnce(LogId) -> bool,
@@ -73,11 +73,11 @@ impl Engine {
         let best_efforts = "best_efforts_recovery=true";
         let options = self.options()?.get_options_from_string(best_efforts);
         let options = options.map_err(engine_error)?;
-        // Opening it for writing removes the files that did not exist at that moment.
+        // Check read-only first: opening for writing deletes the files newer than that state.
         let seen = self.look(&options, path.clone(), number)?;
         seen.check_format()?;
         if !seen.read_applied()?.is_some_and(is_early_enough) {
-            let what = "lacks files, and the log does not reach back to when it had all".into();
+            let what = "files are missing, and the log starts after the last complete state".into();
             return Err(Error::Files { path, what });
         }
         drop(seen);
@@ -85,7 +85,7 @@ impl Engine {
         self.convert(self.open(&options, path, number)?, noted, step)
     }
 
-    /// Brings a generation up to this engine's format; `noted` is what its directory says of it.
+    /// Upgrades a generation to this engine's format. `saved` is the format recorded in `CURRENT`.
     fn convert(
         &self,
         mut generation: Generation,
@@ -94,7 +94,7 @@ impl Engine {
     ) -> Result<Generation, Error> {
         let found = generation.families.format();
         let format = if found == Format::Two { found } else { self.format };
-        // First, so that no older program opens it from here on.
+        // Update `CURRENT` first, so that older releases can no longer open the store.
         if let Where::Directory(directory) = &self.place
             && noted != format
         {
@@ -107,7 +107,7 @@ impl Engine {
         generation.ready()
     }
 
-    /// If no generation is marked as current, there may only be the remains of an interrupted first
+    /// Checks that a directory without `CURRENT` holds at most the remains of an interrupted first
     /// start.
     fn check_never_used(&self, directory: &Directory) -> Result<(), Error> {
         for number in directory.generations()? {
@@ -131,7 +131,7 @@ impl Engine {
         Ok(())
     }
 
-    /// An empty generation, which is not the current one yet.
+    /// Creates an empty generation without making it current.
     pub(super) fn create(&self, number: u64) -> Result<Generation, Error> {
         let path = match &self.place {
             Where::Directory(directory) => {
@@ -164,7 +164,7 @@ impl Engine {
         Ok(generation)
     }
 
-    /// Opens a generation without changing any file.
+    /// Opens a generation without modifying any file.
     fn look(&self, options: &Options, path: PathBuf, number: u64) -> Result<Generation, Error> {
         let families = Families::list(options, &path)?;
         let tuned = self.tuning.of(&families, self.format);
@@ -173,7 +173,7 @@ impl Engine {
         Ok(Generation::of(db, families, Some(path), number))
     }
 
-    /// The same for an open generation, with a cache of its own; `None` if it has no files.
+    /// Opens a second, read-only instance of a generation, with its own cache. `None` if in memory.
     pub(super) fn look_anew(&self, number: u64) -> Result<Option<Generation>, Error> {
         let Where::Directory(directory) = &self.place else { return Ok(None) };
         directory.current()?;

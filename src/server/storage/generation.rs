@@ -1,4 +1,4 @@
-//! One open RocksDB. Installing a snapshot creates a new one.
+//! A generation: one open RocksDB instance. Installing a snapshot creates a new generation.
 
 use std::{
     fs,
@@ -23,12 +23,11 @@ use super::{
 };
 use base::types::LogId;
 
-/// Bytes that RocksDB adds to a row in a batch, at most.
+/// Maximum per-row overhead in a RocksDB write batch.
 const ROW_OVERHEAD_BYTES: usize = 12;
 
 pub(super) struct Generation {
-    // Fields are dropped in this order: the files may be removed only after RocksDB has closed
-    // them.
+    // Drop order matters: RocksDB must close its files before they are removed.
     pub(super) db: DB,
     files: Files,
     pub(super) families: Families,
@@ -37,18 +36,18 @@ pub(super) struct Generation {
     pub(super) census: Census,
     pub(super) newest: Newest,
     durable: Mutex<Option<LogId>>,
-    /// Whether automatic compactions are on; `None` until [`Generation::let_compact`] has set it.
+    /// Whether automatic compactions are enabled; `None` until first set.
     compacts: Mutex<Option<bool>>,
 }
 
-/// Removes the files of a retired generation once it is no longer read.
+/// Removes a retired generation's files on drop.
 struct Files {
     path: Option<PathBuf>,
     retired: AtomicBool,
 }
 
 impl Generation {
-    /// `path` is `None` for one in memory.
+    /// `path` is `None` for an in-memory generation.
     pub(super) fn of(db: DB, families: Families, path: Option<PathBuf>, number: u64) -> Generation {
         Generation {
             db,
@@ -63,10 +62,10 @@ impl Generation {
         }
     }
 
-    /// Sets what can be set only on an open RocksDB, and notes what is durable: there is no
-    /// write-ahead log, so everything that can be read now has come from files.
+    /// Sets the options that require an open database, and initializes the durable position. With
+    /// no WAL, everything readable at open came from SST files.
     pub(super) fn ready(self) -> Result<Generation, Error> {
-        // A memtable is written to a file once a reader has found this many removed rows in it.
+        // Flush a memtable once a scan has skipped this many tombstones in it.
         self.set("memtable_op_scan_flush_trigger", &REMOVED_HEAP.to_string())?;
         if let Some(second) = self.families.second() {
             let delay = [("bottommost_file_compaction_delay", LAST_LEVEL_REST_SECS)];
@@ -78,7 +77,7 @@ impl Generation {
         Ok(self)
     }
 
-    /// Makes one of format 1 one of format 2, in a single durable step.
+    /// Upgrades from format 1 to format 2 in a single durable step.
     pub(super) fn add_family(&mut self, options: &Options) -> Result<(), Error> {
         self.families = Families::after(&self.db)?;
         let second = self.families.second();
@@ -89,13 +88,13 @@ impl Generation {
         self.number
     }
 
-    /// The family that has the row with this stored key.
+    /// Returns the column family for a full key.
     pub(super) fn family(&self, key: &[u8]) -> &ColumnFamily {
         column_families::named(&self.db, self.families.stretch(key).family)
     }
 
-    /// Puts rows by their stored keys, and removes those without a value: all or none. There is no
-    /// log of its own: the Raft log holds what a crash loses here.
+    /// Atomically writes rows by full key; a `None` value is a deletion. The WAL is disabled,
+    /// because the Raft log is replayed after a crash.
     pub(super) fn write<'a>(
         &self,
         rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
@@ -119,10 +118,10 @@ impl Generation {
         self.check_background()
     }
 
-    /// A flush or compaction that failed in the background would otherwise show only once all
-    /// buffers are full.
+    /// Fails if a background flush or compaction has failed. The error would otherwise surface only
+    /// once all memtables are full.
     pub(super) fn check_background(&self) -> Result<(), Error> {
-        // RocksDB counts those of all families at the default one.
+        // RocksDB reports the errors of all families on the default family.
         match self.db.property_int_value(properties::BACKGROUND_ERRORS).map_err(engine_error)? {
             None | Some(0) => Ok(()),
             Some(count) => Err(Error::Engine(format!("{count} background jobs have failed"))),
@@ -163,14 +162,14 @@ impl Generation {
         Stored { db: &self.db, families: &self.families }
     }
 
-    /// The directory; `None` for a generation in memory.
+    /// Returns the directory, or `None` for an in-memory generation.
     pub(super) fn path(&self) -> Option<&std::path::Path> {
         self.files.path.as_deref()
     }
 
     pub(super) fn let_compact(&self, allowed: bool) -> Result<(), Error> {
         let mut compacts = self.compacts.lock().unwrap_or_else(PoisonError::into_inner);
-        // Setting an option writes a file, so it is done only for a change.
+        // Setting an option writes an OPTIONS file, so skip it if nothing changes.
         if compacts.replace(allowed) == Some(allowed) {
             return Ok(());
         }
@@ -183,7 +182,7 @@ impl Generation {
         self.families.all(&self.db).try_for_each(set).map_err(engine_error)
     }
 
-    /// This generation is not opened again: its files are removed with its last reader.
+    /// Marks the generation as obsolete. Its files are removed when the last reader drops it.
     pub(super) fn retire(&self) {
         self.files.retired.store(true, Ordering::Relaxed);
     }
@@ -195,7 +194,7 @@ impl Generation {
         Ok(Some(id))
     }
 
-    /// Refuses rows of a format that this program does not know.
+    /// Fails if this release does not support the row format.
     pub(super) fn check_format(&self) -> Result<(), Error> {
         let path = self.files.path.as_deref().unwrap_or(Path::new("")).to_owned();
         let row = self.db.get(Table::Meta.key(&MetaKey::Format.key())).map_err(engine_error)?;
@@ -204,9 +203,9 @@ impl Generation {
             Some(FORMAT) => Ok(()),
             Some(other) => Err(Error::Files {
                 path,
-                what: format!("is of format {other}; this program reads format {FORMAT}"),
+                what: format!("has format {other}; this release supports format {FORMAT}"),
             }),
-            None => Err(Error::Files { path, what: "does not say which format it is of".into() }),
+            None => Err(Error::Files { path, what: "has no format version".into() }),
         }
     }
 }

@@ -1,10 +1,9 @@
-//! How many keys lie in the parts of the key space that have been counted, so that a count need not
-//! walk them again.
+//! Cache of key counts per range, so that repeated counts need not scan the keys again.
 //!
-//! Readers report what they have walked, and writers the keys that they create and delete. The
-//! figures are those of the newest revision; a reader of an older one takes back the changes since.
-//! All of it is in memory, bounded, and may be forgotten at any time: then readers walk. No command
-//! uses it, so members may differ in it.
+//! Readers insert the results of their scans, and writers report created and deleted keys. The
+//! counts are as of the latest revision; a reader at an older one subtracts the later changes. The
+//! cache is in memory and bounded, and may drop anything, in which case readers scan. Apply never
+//! reads it, so it may differ between members.
 
 mod boundaries;
 
@@ -20,32 +19,32 @@ use base::types::{KeyRange, Revision};
 
 pub use boundaries::{Fences, Part};
 
-/// Bytes of changes that are kept: some 30,000 of Kubernetes' keys, which are half a minute of the
-/// largest clusters' creations and deletions, and a millisecond to look through.
+/// Size limit of the change log: about 30,000 Kubernetes keys. That is 30 s of creations and
+/// deletions in the largest clusters, and takes 1 ms to scan.
 const CHANGES_BYTES_MAX: usize = 4 << 20;
 
-/// Changes that are looked through in the time of one step in the store.
+/// Number of changes that cost as much to examine as one row in the store.
 const CHANGES_PER_ROW: usize = 16;
 
-/// What is known of one generation of the store.
+/// The cached key counts of one generation.
 #[derive(Default)]
 pub struct Census(Mutex<Known>);
 
-/// A key that has been created or deleted.
+/// The creation or deletion of a key.
 pub struct KeyChange {
     pub revision: Revision,
     pub key: Bytes,
-    /// What it adds to a count: 1 or -1.
+    /// 1 for a creation, -1 for a deletion.
     pub by: i64,
 }
 
-/// How to count a range.
+/// A plan for counting the keys in a range.
 pub struct Plan {
-    /// Keys outside of `unknown`.
+    /// Number of keys outside the `gaps`.
     pub known: i64,
-    /// What has to be walked, in order.
+    /// The subranges to scan, in order.
     pub unknown: Vec<Part>,
-    /// Keys that a walk should leave between two fences.
+    /// Number of keys that a scan should leave between boundaries.
     pub spacing: i64,
 }
 
@@ -55,14 +54,14 @@ struct Known {
     /// Oldest first.
     changes: VecDeque<KeyChange>,
     changes_bytes: usize,
-    /// All changes after this revision are kept. `None` until the first count: so far, all since
-    /// the store was opened.
+    /// `changes` is complete after this revision. `None` until the first count or eviction, while
+    /// it is complete since the store was opened.
     oldest: Option<Revision>,
 }
 
 impl Census {
-    /// How to count the keys that a range had at revision `at`, for a reader whose newest revision
-    /// is `head`. `None` if `at` is too old for what is known to help.
+    /// Plans a count of `range` at `rev`, for a reader whose current revision is `head`. Returns
+    /// `None` if `rev` is older than the change log.
     pub fn plan(&self, range: &KeyRange, at: Revision, head: Revision) -> Option<Plan> {
         let mut known = self.lock();
         known.oldest.get_or_insert(head);
@@ -79,7 +78,7 @@ impl Census {
         Some(Plan { known: newest - since, unknown, spacing: known.fences.spacing() })
     }
 
-    /// Takes over what a walk of a range has found at revision `at`.
+    /// Caches the result of scanning `range` at `rev`.
     pub fn learn(&self, range: &KeyRange, at: Revision, mut found: Fences) {
         let mut known = self.lock();
         let Some(changes) = known.changes_after(at, range) else { return };
@@ -87,7 +86,7 @@ impl Census {
         known.fences.replace(range, found);
     }
 
-    /// Must be called before the changes can be read: no reader may be ahead of the census.
+    /// Applies changes. Must precede their visibility, so that no reader is ahead of the cache.
     pub(super) fn note(&self, changes: Vec<KeyChange>) {
         for change in changes {
             fail::fail_point!("deletions-not-counted", change.by < 0, |_| ());
@@ -95,13 +94,13 @@ impl Census {
         }
     }
 
-    /// Keys have come and gone unnoted up to a revision. Must be called before that can be read.
+    /// Clears the cache after untracked changes up to `up_to`. Must precede their visibility.
     pub(super) fn forget(&self, up_to: Revision) {
         *self.lock() = Known { oldest: Some(up_to), ..Known::default() };
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().expect("no code panics while it holds this lock")
+        self.0.lock().expect("lock poisoned")
     }
 }
 
@@ -109,7 +108,7 @@ impl Known {
     fn note(&mut self, change: KeyChange) {
         self.fences.add(&change.key, change.by);
         self.changes_bytes += change.bytes();
-        // The key is part of a request, all of which would stay in memory with it.
+        // Copy the key; otherwise it would keep its whole request buffer alive.
         self.changes.push_back(KeyChange { key: Bytes::copy_from_slice(&change.key), ..change });
         while self.changes_bytes > CHANGES_BYTES_MAX
             && let Some(forgotten) = self.changes.pop_front()
@@ -119,7 +118,7 @@ impl Known {
         }
     }
 
-    /// `None` if some may have been forgotten.
+    /// Returns the changes in `range` after `rev`, or `None` if some may have been evicted.
     fn changes_after(
         &self,
         at: Revision,

@@ -1,5 +1,5 @@
-//! Reading many rows by their keys, one at a time. RocksDB's own way reads them all before it says
-//! how large any is, and so bounds no memory.
+//! Batched point lookups that read one row at a time. RocksDB's `MultiGet` loads all rows before
+//! reporting any size, so it cannot bound memory.
 
 use bytes::{Bytes, BytesMut};
 use rocksdb::ReadOptions;
@@ -9,39 +9,40 @@ use super::{
     tables::Table,
 };
 
-/// Rows to step over before a seek, removed ones included: a seek costs about as much.
+/// Maximum rows, including tombstones, to step over instead of seeking. A seek costs about the
+/// same.
 const STEPS_MAX: u64 = 8;
 
-/// Bytes of a row from which on stepping saves nothing: such rows have file blocks to themselves.
+/// Row size at which stepping stops paying off, because each row has its own data block.
 const LARGE_ROW_BYTES: usize = 16 << 10;
 
-/// Most bytes of an allocation that several rows share.
+/// Maximum size of an allocation shared by several rows.
 const SHARED_BYTES_MAX: usize = 64 << 10;
 
-/// Where a row is likely to be among the others that are read. A wrong guess costs only time.
+/// A hint about a row's proximity to the other rows being read. A wrong hint only costs time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Neighbours {
     None,
-    /// The next one that is read comes shortly after it.
+    /// The next row to be read is shortly after this one.
     Follow,
-    /// It comes shortly after the one that was read last.
+    /// This row is shortly after the previous one read.
     Precede,
 }
 
-/// Reads rows of one table. Neighbours share the work of finding and reading their file block.
+/// Looks up rows in one table. Adjacent rows share the cost of finding and reading a block.
 pub struct Lookups<'a> {
     snapshot: &'a Snapshot,
     overlay: Option<&'a Overlay>,
-    /// The full key of the row that is read.
+    /// Buffer for the full key being looked up.
     key: Vec<u8>,
     copies: Copies,
     options: ReadOptions,
-    /// For rows that have neighbours.
+    /// Used for adjacent rows.
     walker: Walker<'a>,
 }
 
-/// Memory for rows. Small ones share allocations, which grow with what has been read: a few rows
-/// hold little more than they need.
+/// Allocates row copies. Small rows share chunks that grow with the bytes read so far, so that a
+/// small result retains little extra memory.
 #[derive(Default)]
 struct Copies {
     free: BytesMut,
@@ -50,7 +51,7 @@ struct Copies {
 
 impl Copies {
     fn of(&mut self, row: &[u8]) -> Bytes {
-        // What is left of an allocation is lost, so it must be a small part.
+        // The tail of a chunk is wasted, so only rows much smaller than a chunk may share one.
         if row.len() > SHARED_BYTES_MAX / 16 {
             return Bytes::copy_from_slice(row);
         }
@@ -77,10 +78,10 @@ impl<'a> Lookups<'a> {
         Lookups { snapshot, overlay, key, copies, options, walker: walker.impatient(STEPS_MAX) }
     }
 
-    /// The row with this key, if there is one.
+    /// Returns the row with `key`, if any.
     ///
     /// # Errors
-    /// The store can't be read, or the read is no longer wanted.
+    /// Fails on a storage error or if the read was cancelled.
     pub fn get(&mut self, key: &[u8], neighbours: Neighbours) -> Result<Option<Bytes>, Error> {
         self.snapshot.between_rows()?;
         self.key.truncate(size_of::<Table>());
@@ -96,7 +97,8 @@ impl<'a> Lookups<'a> {
         Ok(row.map_err(engine_error)?.map(|row| self.copies.of(&row)))
     }
 
-    /// `None` leaves the answer, or the error, to a lookup of the key alone.
+    /// Tries to read the row through the iterator. On `None` the caller falls back to a point get,
+    /// which also reports any error.
     fn walk_to(&mut self, neighbours: Neighbours) -> Option<Bytes> {
         let key = self.key.as_slice();
         let steps = match neighbours {

@@ -1,4 +1,4 @@
-//! Reports how long writes take.
+//! A hook for measuring write latency.
 
 use std::{
     sync::OnceLock,
@@ -7,8 +7,8 @@ use std::{
 
 static OBSERVER: OnceLock<fn(Duration)> = OnceLock::new();
 
-/// From now on, `observer` is called for each write of a batch in this process; only the first
-/// observer counts.
+/// Registers a process-wide `observer` for the duration of each batch write. Only the first
+/// registration takes effect.
 pub fn observe_writes(observer: fn(Duration)) {
     let _ = OBSERVER.set(observer);
 }

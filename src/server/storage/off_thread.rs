@@ -1,4 +1,4 @@
-//! Runs work on the store that would block the tasks of a runtime where it does not.
+//! Offloads blocking storage work from the async runtime's worker threads.
 
 use std::{future, panic};
 
@@ -13,10 +13,9 @@ use super::{
 };
 use base::panics;
 
-/// Runs a piece of work where it blocks no other task.
+/// Runs `work` on the blocking thread pool.
 ///
-/// A runtime with one thread has no such place, and runs it directly, so a simulation stays
-/// deterministic.
+/// On a single-threaded runtime it runs inline, which keeps the simulation deterministic.
 pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if !has_threads() {
         return work();
@@ -27,19 +26,19 @@ pub(crate) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Sen
     joined(task::spawn_blocking(move || panics::inherit(is_contained, || yield_cpu(work)))).await
 }
 
-/// Returns the result of a task that nothing aborts, or resumes its panic.
+/// Returns a task's result or resumes its panic. The task must never be aborted.
 pub(crate) async fn joined<T>(task: task::JoinHandle<T>) -> T {
     match task.await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => panic::resume_unwind(panic),
-            // The runtime is shutting down, and this task with it.
+            // The runtime is shutting down and will drop this task too.
             Err(_) => future::pending().await,
         },
     }
 }
 
-/// Runs a future that blocks between its awaits, as [`off_thread`] does; nothing waits for it.
+/// Spawns a detached future that blocks between awaits, on the same threads as [`off_thread`].
 pub(crate) fn spawn_off_thread(work: impl Future<Output = ()> + Send + 'static) {
     if has_threads() {
         task::spawn_blocking(move || futures::executor::block_on(work));

@@ -1,28 +1,29 @@
-//! The moment of the store that all readers share until the next write.
+//! Caches the current read point, which all readers share until the next write.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::snapshot::Moment;
 
-/// Making a moment takes a lock of RocksDB's and a read, which is a tenth of what a get costs.
+/// Creating a read point takes a RocksDB lock and a read, about 10% of the cost of a get.
 #[derive(Default)]
 pub(super) struct Latest(Mutex<Option<Arc<Moment>>>);
 
 impl Latest {
-    /// Has every change after which [`Latest::outdate`] has returned.
+    /// Returns a read point with every change for which [`ReadPointCache::invalidate`] has
+    /// returned.
     pub(super) fn get_or(&self, now: impl FnOnce() -> Moment) -> Arc<Moment> {
-        // Made under the lock, or one from before a change could be kept after it.
+        // Create it under the lock; otherwise a stale read point could be cached after a write.
         self.lock().get_or_insert_with(|| Arc::new(now())).clone()
     }
 
-    /// To be called after each change, before anybody is told of it.
+    /// Must be called after each write, before the write is announced.
     pub(super) fn outdate(&self) {
         let outdated = self.lock().take();
-        // Outside the lock: it may be the last reader of a generation, whose files then go.
+        // Drop outside the lock: the last reader of a retired generation deletes its files.
         drop(outdated);
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<Moment>>> {
-        self.0.lock().expect("no code panics while it holds this lock")
+        self.0.lock().expect("lock poisoned")
     }
 }

@@ -1,5 +1,4 @@
-//! The part of the replicated state that a store has: all of it, or what the cluster knows about
-//! itself.
+//! Scopes, which restrict a store or an export to a subset of the replicated state.
 
 use super::{
     raw_iterator::Walker,
@@ -10,14 +9,13 @@ use super::{
 pub enum Scope {
     #[default]
     Everything,
-    /// Members, versions, alarms and regions, but nothing that clients store: no keys, leases or
-    /// users.
+    /// Members, versions, alarms and regions only. Excludes client data: keys, leases and users.
     Cluster,
-    /// All but the connections to other clusters, which hold credentials.
+    /// Everything except source cluster connections, which hold credentials.
     Backup,
 }
 
-/// The rows of [`Table::Meta`] that concern clients' data.
+/// The [`Table::Meta`] rows that describe client data.
 const OF_CLIENTS: [MetaKey; 7] = [
     MetaKey::Head,
     MetaKey::Compaction,
@@ -29,7 +27,7 @@ const OF_CLIENTS: [MetaKey; 7] = [
 ];
 
 impl Scope {
-    /// Whether the row with this key in RocksDB belongs to the scope.
+    /// Returns true if the row with this full key is in scope.
     pub(super) fn has(self, key: &[u8]) -> bool {
         match self {
             Scope::Everything => true,
@@ -38,12 +36,12 @@ impl Scope {
         }
     }
 
-    /// Moves on to the next row that belongs to the scope, unless the current one does.
+    /// Advances to the first in-scope row at or after the current position.
     pub(super) fn seek_next(self, rows: &mut Walker<'_>) {
         while let Some(key) = rows.key().filter(|key| !self.has(key)) {
             match key.first().copied().unwrap_or_default() {
                 table if table == Table::Meta as u8 => rows.step(),
-                // None of the table's rows belongs to it.
+                // The whole table is out of scope.
                 table => rows.seek(&[table + 1]),
             }
         }

@@ -1,13 +1,12 @@
-//! The size of the store, which is compared with the quota.
+//! Store size accounting for the backend quota.
 //!
-//! It counts the bytes of keys and values before compression, of the rows that can be seen and of
-//! those that have been replaced or removed but are still in some file. The markers by which
-//! RocksDB removes a row are left out: deleting must not look like growing. So the size grows by
-//! about what is written, whatever the data, and shrinks when files are rewritten: by RocksDB at
-//! its own pace, or at once by [`super::Storage::reclaim`].
+//! The size is the uncompressed bytes of keys and values, for live rows and for overwritten or
+//! deleted rows that are still in some file. RocksDB tombstones are excluded, so that deleting
+//! never increases it. The size thus grows by roughly the bytes written, however compressible, and
+//! shrinks on RocksDB compaction: automatic, or forced by [`super::Storage::reclaim`].
 //!
-//! A quota of 16 MiB is full after 218,000 puts of 8 bytes, 99,500 of 100 or 15,700 of 1,000, to
-//! 100 keys; with etcd 3.7.3 after 228,000, 94,000 and 12,700.
+//! With 100 keys, a 16 MiB quota fills after 218,000 puts of 8 bytes, 99,500 of 100 bytes or 15,700
+//! of 1,000 bytes. etcd 3.7.3 takes 228,000, 94,000 and 12,700.
 
 use std::{
     collections::VecDeque,
@@ -18,24 +17,24 @@ use rocksdb::{DB, properties};
 
 use super::{Sizes, column_families::Families, tables::Table};
 
-/// Bytes between two marks in the account of what was written: this is its precision.
+/// Bytes written between samples of the running totals, which determines the precision.
 const MARK_BYTES: u64 = 4 << 10;
 
-/// What was written, and what the files hold.
+/// Tracks the size of the memtables and the SST files.
 #[derive(Default)]
 pub(super) struct Account {
     written: Mutex<Written>,
     files: Mutex<Option<(u64, Rows)>>,
 }
 
-/// A RocksDB, to be asked about all its families together.
+/// Reads RocksDB properties, aggregated over all column families.
 #[derive(Clone, Copy)]
 pub(super) struct Stored<'a> {
     pub(super) db: &'a DB,
     pub(super) families: &'a Families,
 }
 
-/// The number of rows, including deletions, and the bytes of the rows that are not deletions.
+/// Row count including deletions, and the total size of the rows that are not deletions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rows {
     rows: u64,
@@ -43,16 +42,15 @@ pub(super) struct Rows {
     bytes: u64,
 }
 
-/// Everything written since the store was opened, in marks: RocksDB tells how many of the newest
-/// rows are still in memory, but not how large they are.
+/// Samples of the totals written since the store was opened. Needed because RocksDB reports how
+/// many rows are in memtables, but not their raw size.
 #[derive(Default)]
 struct Written {
     total: Mark,
     marks: VecDeque<Mark>,
 }
 
-/// A total of what had been written at some point. `all` includes the rows of [`Table::Meta`],
-/// which every batch replaces; the other fields don't.
+/// Running write totals. Only `all` includes [`Table::Meta`] rows, which every batch overwrites.
 #[derive(Clone, Copy, Default)]
 struct Mark {
     all: u64,
@@ -73,7 +71,7 @@ impl Account {
         self.files(stored).plus(self.buffered(stored)).rows
     }
 
-    /// What the files hold, which changes only with a flush or a compaction.
+    /// Returns the SST file statistics, cached until the next flush or compaction.
     fn files(&self, stored: Stored<'_>) -> Rows {
         let version = stored.number(properties::CURRENT_SUPER_VERSION_NUMBER);
         let mut files = lock(&self.files);
@@ -87,7 +85,7 @@ impl Account {
         }
     }
 
-    /// What is still only in memory.
+    /// Returns the memtable statistics.
     fn buffered(&self, stored: Stored<'_>) -> Rows {
         let all = stored.number(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
             + stored.number(properties::NUM_ENTRIES_IMM_MEM_TABLES);
@@ -100,7 +98,7 @@ impl Account {
 }
 
 impl Stored<'_> {
-    /// The sum of a property.
+    /// Returns the sum of an integer property over all families.
     pub(super) fn number(self, name: &properties::PropName) -> u64 {
         let of = |family| self.db.property_int_value_cf(family, name).ok().flatten();
         self.families.all(self.db).filter_map(of).sum()
@@ -123,7 +121,7 @@ impl Rows {
         }
     }
 
-    /// A deletion makes a row dead; it is not known which one, so an average size is assumed.
+    /// Estimates the live size, assuming that each deletion removes one row of average size.
     fn sizes(self) -> Sizes {
         let puts = self.rows.saturating_sub(self.deletions);
         let live = puts.saturating_sub(self.deletions);
@@ -135,7 +133,7 @@ impl Rows {
 
 impl Written {
     fn add(&mut self, batch: Mark) {
-        // A large batch is marked on both sides: its rows may differ from the previous ones.
+        // Sample before and after a large batch, whose row sizes may differ from earlier ones.
         if batch.bytes >= MARK_BYTES && self.marks.back().is_none_or(|it| it.all < self.total.all) {
             self.marks.push_back(self.total);
         }
@@ -148,7 +146,7 @@ impl Written {
         }
     }
 
-    /// The newest rows: `all` of them, including those of [`Table::Meta`]. Forgets older marks.
+    /// Returns the totals of the last `all` rows, counting [`Table::Meta`]. Drops older samples.
     fn newest(&mut self, all: u64) -> Mark {
         let from = self.total.all.saturating_sub(all);
         let mut before = Mark::default();
@@ -158,7 +156,7 @@ impl Written {
             before = *mark;
             self.marks.pop_front();
         }
-        // Kept, since the next call may ask for as many rows.
+        // Keep this sample: the next call may reach back just as far.
         if before.all > 0 {
             self.marks.push_front(before);
         }
@@ -168,7 +166,7 @@ impl Written {
     }
 }
 
-/// The total at the time when `all` rows had been written, assuming even growth between two marks.
+/// Interpolates linearly between two samples to the point where `all` rows had been written.
 fn between(before: Mark, after: Mark, all: u64) -> Mark {
     let (done, span) = (all.saturating_sub(before.all), after.all.saturating_sub(before.all));
     let part = |from: u64, to: u64| {
@@ -179,12 +177,12 @@ fn between(before: Mark, after: Mark, all: u64) -> Mark {
     Mark { all, rows: part(before.rows, after.rows), bytes: part(before.bytes, after.bytes) }
 }
 
-/// The rows of one batch.
+/// The row count and size of one batch.
 #[derive(Default)]
 pub(super) struct Counted(Mark);
 
 impl Counted {
-    /// Counts a row, given its stored key and the length of key and value, or 0 for a deletion.
+    /// Counts a row by its full key. `bytes` is the key plus value length, or 0 for a deletion.
     pub(super) fn add(&mut self, key: &[u8], bytes: usize) {
         self.0.all += 1;
         if key.first() != Some(&(Table::Meta as u8)) {
@@ -194,8 +192,8 @@ impl Counted {
     }
 }
 
-/// Parses RocksDB's `name=value; name=value; …`. A missing name counts as 0: sizes are estimates,
-/// and there is nothing better.
+/// Parses RocksDB's `name=value; name=value; …` format. Missing fields count as 0, since sizes are
+/// only estimates and there is no better source.
 fn parse(properties: &str) -> Rows {
     let field = |name: &str| {
         let mut fields = properties.split(';').filter_map(|field| field.split_once('='));
@@ -204,7 +202,7 @@ fn parse(properties: &str) -> Rows {
     };
     let rows = field("# entries");
     let deletions = field("# deletions").min(rows);
-    // RocksDB stores eight bytes of its own after each key.
+    // RocksDB appends an 8-byte internal trailer to each key.
     let keys = field("raw key size").saturating_sub(8 * rows);
     let keys = u128::from(keys) * u128::from(rows - deletions) / u128::from(rows.max(1));
     let keys = u64::try_from(keys).unwrap_or(u64::MAX);

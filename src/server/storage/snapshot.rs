@@ -1,4 +1,4 @@
-//! An unchanging view of the whole store.
+//! Immutable point-in-time views of the store.
 
 use std::sync::{
     Arc, OnceLock, Weak,
@@ -21,7 +21,7 @@ use base::types::Revision;
 
 type Pinned<'a> = rocksdb::Snapshot<'a>;
 
-// RocksDB's snapshot borrows the database; they share a box so that a snapshot can be passed on.
+// A RocksDB snapshot borrows its database. Bundling the two makes the snapshot an owned value.
 self_cell!(
     struct Owned {
         owner: Arc<Generation>,
@@ -30,25 +30,24 @@ self_cell!(
     }
 );
 
-/// One moment of a generation.
+/// A RocksDB snapshot of one generation, shared between readers.
 pub(super) struct Moment {
     owned: Owned,
-    /// The row that every read begins with.
+    /// Caches the head row, which every read needs first.
     head: OnceLock<Result<Option<Bytes>, Error>>,
 }
 
-/// An unchanging view of the whole store; keep it no longer than a request, since it keeps old rows
-/// alive.
+/// An immutable view of the whole store. It pins old rows, so hold it no longer than one request.
 pub struct Snapshot {
     moment: Arc<Moment>,
     scope: Scope,
-    /// Told when a batch has been written.
+    /// Invalidated when a batch is written.
     latest: Weak<Latest>,
-    /// Made for the few reads that somebody may give up.
+    /// Allocated lazily, because few reads can be cancelled.
     is_unwanted: OnceLock<Arc<AtomicBool>>,
 }
 
-/// Once this is dropped, reads of its snapshot fail: see [`Snapshot::while_wanted`].
+/// Cancels reads of its snapshot when dropped. See [`Snapshot::cancel_on_drop`].
 #[must_use]
 pub struct Wanted(Arc<AtomicBool>);
 
@@ -70,19 +69,19 @@ impl Snapshot {
         Snapshot { moment, scope, latest, is_unwanted: OnceLock::new() }
     }
 
-    /// The store has changed: whoever asks it for a snapshot now gets a new one.
+    /// Invalidates the shared read point after a write, so that new snapshots see the write.
     pub(super) fn outdate(&self) {
         if let Some(latest) = self.latest.upgrade() {
             latest.outdate();
         }
     }
 
-    /// The part of the replicated state that the store has.
+    /// Returns the store's scope.
     pub fn scope(&self) -> Scope {
         self.scope
     }
 
-    /// Which store it is of: the number changes whenever another one is installed.
+    /// Returns the generation number, which changes whenever a Raft snapshot is installed.
     pub fn store(&self) -> u64 {
         self.generation().number()
     }
@@ -91,16 +90,16 @@ impl Snapshot {
         self.moment.owned.borrow_owner()
     }
 
-    /// For a read on another thread, which would go on when nobody waits for it any more: keep the
-    /// result for as long as somebody does.
+    /// Returns a guard that cancels reads when dropped. Hold it while awaiting a read on another
+    /// thread, which would otherwise keep running after the caller is gone.
     pub fn while_wanted(&self) -> Wanted {
         Wanted(self.is_unwanted.get_or_init(Arc::default).clone())
     }
 
-    /// Called between two rows of a read, which may pause or end there.
+    /// Yields the CPU if due, and checks for cancellation. Called between rows.
     ///
     /// # Errors
-    /// [`Error::Unwanted`].
+    /// Fails with [`Error::Cancelled`] if the read was cancelled.
     pub(super) fn between_rows(&self) -> Result<(), Error> {
         yield_cpu::step();
         match self.is_unwanted.get().is_some_and(|it| it.load(Ordering::Relaxed)) {
@@ -109,47 +108,47 @@ impl Snapshot {
         }
     }
 
-    /// A batch of changes on top of this snapshot.
+    /// Starts a write batch on top of this snapshot.
     pub fn batch(&self) -> Batch<'_> {
         Batch::new(self)
     }
 
-    /// The whole store as a stream of chunks, for [`super::Import`].
+    /// Exports the whole store as chunks for [`super::Import`].
     pub fn export(&self) -> Export<'_> {
         self.export_of(Scope::Everything)
     }
 
-    /// The same for a part of it.
+    /// Exports the rows in `scope`.
     pub fn export_of(&self, scope: Scope) -> Export<'_> {
         Export::new(self, scope)
     }
 
-    /// As [`Rows::cursor`], for a single pass over a whole table.
+    /// Like [`Rows::cursor`], for a full table scan that does not populate the block cache.
     pub fn cursor_over_all(&self, table: Table) -> Cursor<'_> {
         Cursor::aside(self, table)
     }
 
-    /// CRC32C of all rows, with their lengths, in order.
+    /// Returns the CRC32C of all rows and their lengths, in key order.
     pub fn checksum(&self) -> Result<u32, Error> {
         let mut export = self.export();
         export.by_ref().try_for_each(|chunk| chunk.map(drop))?;
         Ok(export.checksum())
     }
 
-    /// How far the state had got.
+    /// Returns the applied Raft position.
     pub fn position(&self) -> Result<Position, Error> {
         position(self)
     }
 
-    /// Options for reading this snapshot.
+    /// Returns read options bound to this snapshot.
     pub(super) fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(self.moment.owned.borrow_dependent());
         options
     }
 
-    /// An iterator for [`seek_version`]. It looks only into files whose filter may have the key,
-    /// and steps over no other key's removed rows.
+    /// Returns a prefix iterator for [`seek_version`]. It skips files by Bloom filter, and never
+    /// scans the tombstones of other keys.
     pub(super) fn version_seeker(&self) -> DBRawIterator<'_> {
         let mut options = self.options();
         options.set_prefix_same_as_start(true);
@@ -163,7 +162,7 @@ impl Snapshot {
     }
 }
 
-/// [`Rows::newest_version`] of the stored rows, by a [`Snapshot::version_seeker`].
+/// Implements [`Rows::newest_version`] for stored rows, using a [`Snapshot::version_iter`].
 pub(super) fn seek_version(
     seeker: &mut DBRawIterator<'_>,
     key: &[u8],
@@ -176,7 +175,7 @@ pub(super) fn seek_version(
     Ok(version_of(key, row_key)?.map(|main| (main, Bytes::copy_from_slice(row))))
 }
 
-/// [`Rows::newest_version`] by a cursor that ends with the key.
+/// Implements [`Rows::newest_version`] with a cursor bounded to `key`.
 pub(super) fn first_version(
     rows: &dyn Rows,
     key: &[u8],
@@ -190,8 +189,7 @@ pub(super) fn first_version(
     Ok(Some((main, Bytes::copy_from_slice(row))))
 }
 
-/// Revision of the version in the row `row_key`; `None` if the row belongs to another key than
-/// `key`.
+/// Returns the revision in `row_key`, or `None` if the row is not a version of `key`.
 pub(super) fn version_of(key: &[u8], row_key: &[u8]) -> Result<Option<Revision>, Error> {
     let Some(row_key) = row_key.strip_prefix(&[Table::Versions as u8]) else { return Ok(None) };
     let parsed = tables::parse_version_key(row_key);
@@ -199,7 +197,7 @@ pub(super) fn version_of(key: &[u8], row_key: &[u8]) -> Result<Option<Revision>,
     Ok((found == key).then_some(main))
 }
 
-/// The position that a snapshot or a batch holds.
+/// Reads the applied Raft position from a snapshot or a batch.
 pub(super) fn position(rows: &dyn Rows) -> Result<Position, Error> {
     let corrupt = || Table::Meta.corrupt("log id");
     let row = rows.get(Table::Meta, &MetaKey::Applied.key())?;

@@ -1,25 +1,25 @@
-//! Everything that is on disk, in one file: the tables, and the format of their keys and values.
+//! The on-disk schema: all tables and their key and value encodings.
 //!
-//! The first byte of a stored key is the number of its table; `families.rs` says where RocksDB
-//! keeps it. The numbers here are on disk and never change. Integers in keys are big-endian, so
-//! that rows sort like numbers; integers in values are LEB128 (`varint`).
+//! The first byte of a full key is its table id; `families.rs` maps keys to column families. All
+//! ids here are stored on disk and must never change. Integers in keys are big-endian, so that rows
+//! sort numerically; integers in values are LEB128 varints.
 
 use crate::storage::Error;
 use base::types::{LeaseId, LogId, MemberId, Revision, SubRevision};
 
-/// The value of `MetaKey::Format`: that of the rows. A store with another number is not opened.
+/// The row format version, stored in `MetaKey::Format`. Stores with another value are rejected.
 pub(super) const FORMAT: u64 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Table {
-    /// Key: a [`MetaKey`] byte. Value: see there.
+    /// Key: a [`MetaKey`] byte. Value: documented on each variant.
     Meta = 0,
-    /// Key: main revision (u64), sub-revision (u64). Value: `b'p'` for a put or `b't'` for a
-    /// tombstone, then `mvccpb.KeyValue` as HashKV hashes it; a tombstone's has only the key.
+    /// Key: main revision (u64), sub-revision (u64). Value: `b'p'` (put) or `b't'` (tombstone),
+    /// then the `mvccpb.KeyValue` exactly as HashKV hashes it. A tombstone sets only the key.
     Revisions = 1,
-    /// Key: [`escaped`] user key, inverted main revision (u64): a key's newest version comes first.
-    /// Value: [`VersionRow`].
+    /// Key: user key (see [`escape`]), inverted main revision (u64), so the newest version sorts
+    /// first. Value: [`VersionRow`].
     Versions = 2,
     /// Key: [`lease_key`]. Value: [`LeaseRow`].
     Leases = 3,
@@ -33,16 +33,16 @@ pub enum Table {
     Users = 7,
     /// Key: role name. Value: `authpb.Role`, as in etcd's bucket.
     Roles = 8,
-    /// Key: kind of alarm (u32), member id (u64). Value: empty.
+    /// Key: alarm type (u32), member id (u64). Value: empty.
     Alarms = 9,
     /// Key: member id (u64). Value: `orrery.Labels`; no row for a member without labels.
     MemberLabels = 10,
-    /// Key: the name. Value: `orrery.Connection`.
+    /// Key: connection name. Value: `orrery.Connection`.
     Connections = 11,
 }
 
 impl Table {
-    /// Every table with its name in messages.
+    /// All tables, with their names for messages.
     pub const ALL: [(Table, &str); 12] = [
         (Table::Meta, "meta"),
         (Table::Revisions, "revisions"),
@@ -54,21 +54,21 @@ impl Table {
         (Table::Users, "users"),
         (Table::Roles, "roles"),
         (Table::Alarms, "alarms"),
-        (Table::MemberLabels, "labels of members"),
+        (Table::MemberLabels, "member labels"),
         (Table::Connections, "connections"),
     ];
 
     pub fn name(self) -> &'static str {
         let row = Table::ALL.iter().find(|(table, _)| *table == self);
-        row.expect("every table is in the list").1
+        row.expect("Table::ALL lists every table").1
     }
 
-    /// The error for a row of this table that does not decode.
+    /// Returns the error for an undecodable row of this table.
     pub fn corrupt(self, what: impl Into<String>) -> Error {
         Error::Corrupt { table: self.name(), what: what.into() }
     }
 
-    /// The key of a row in RocksDB.
+    /// Returns the full RocksDB key: the table id followed by `key`.
     pub(super) fn key(self, key: &[u8]) -> Vec<u8> {
         let mut full = Vec::with_capacity(1 + key.len());
         full.push(self as u8);
@@ -83,43 +83,43 @@ impl Table {
 pub enum MetaKey {
     /// [`FORMAT`], a u64.
     Format = 0,
-    /// The newest entry applied: [`LogId`] as three u64.
+    /// The last applied entry: a [`LogId`] as 3 u64s.
     Applied = 1,
-    /// The newest Raft membership: [`LogId`] of its entry as three u64, then the Raft layer's
-    /// bytes.
+    /// The latest Raft membership: its entry's [`LogId`] as 3 u64s, then the Raft layer's encoding.
     Membership = 2,
     /// [`HeadRow`].
     Head = 3,
-    /// [`CompactionRow`]: specific to this member; others may differ.
+    /// [`CompactionRow`]. Local progress, which may differ between members.
     Compaction = 4,
-    /// A u64, once the cluster is founded.
+    /// A u64, set at bootstrap.
     ClusterId = 5,
-    /// 0 or 1 for whether authentication is enabled, then the auth revision (u64).
+    /// Authentication enabled (0 or 1), then the auth revision (u64).
     Auth = 6,
-    /// The cluster's version as text, `3.7.0`, once it is decided.
+    /// The cluster version as a string such as `3.7.0`; absent until decided.
     ClusterVersion = 7,
-    /// The target version of a downgrade, as text; no row if there is no downgrade.
+    /// The downgrade target version as a string; absent unless a downgrade is in progress.
     Downgrade = 8,
-    /// The account of regions, an `orrery.Account`, once there is one.
+    /// The region policy, an `orrery.Account`; absent until configured.
     Account = 9,
-    /// The timing of elections, an `orrery.Timing`, once it is decided.
+    /// The election timing, an `orrery.Timing`; absent until decided.
     Timing = 12,
-    /// The newest format of commands that may be in the log, a u16; no row for the first one.
+    /// The newest command format allowed in the log, a u16; absent for the first format.
     CommandFormat = 13,
-    /// The ids that the cluster had before forced recoveries, oldest first, a u64 each; no row if
-    /// there was none.
+    /// The cluster ids before each forced recovery, as u64s, oldest first; absent if there were
+    /// none.
     FormerClusters = 16,
-    /// An `orrery.Standby`, once this cluster has been one.
+    /// An `orrery.Standby`; absent if this cluster was never a standby.
     Standby = 17,
-    /// An `orrery.BudgetsSet`, once there have been budgets.
+    /// An `orrery.BudgetsSet`; absent if rate limits were never configured.
     Budgets = 18,
-    /// The term that no header falls below, a u64; no row unless the state was restored or adopted.
+    /// The minimum term in response headers, a u64; absent unless the state was restored or
+    /// adopted.
     LeastTerm = 19,
-    /// An `orrery.HistoryIdentity`; no row at a member that ran an earlier release when the history
+    /// An `orrery.HistoryIdentity`; absent on a member that ran an earlier release when the history
     /// began.
     History = 20,
-    /// An `orrery.LimitUsage`. Earlier releases don't update it, so it is valid only at the
-    /// revision and for the budgets that it names.
+    /// An `orrery.LimitUsage`. Earlier releases do not update it, so it is valid only for the
+    /// revision and configuration version that it records.
     LimitUsage = 21,
 }
 
@@ -129,33 +129,33 @@ impl MetaKey {
     }
 }
 
-/// The newest revision and the compaction floor. Value: two varints; the second is 0 if there is no
-/// floor, and otherwise the floor plus one.
+/// The current revision and the compact revision. Value: 2 varints; the second is the compact
+/// revision plus 1, or 0 if the store was never compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadRow {
     pub revision: Revision,
     pub floor: Option<Revision>,
 }
 
-/// How far the removal of compacted revisions has got. Value: four varints.
+/// Progress of the physical removal of compacted revisions. Value: 4 varints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactionRow {
-    /// The floor that the previous round has reached.
+    /// The compact revision completed by the previous round.
     pub done: Revision,
-    /// The floor that is being worked towards.
+    /// The compact revision of the current round.
     pub target: Revision,
-    /// The first revision not looked at yet; past `target` once the round is complete.
+    /// The next revision to examine; past `target` once the round is complete.
     pub next: SubRevision,
 }
 
-/// One version of a key without its value. Value: a kind byte, then varints; see `encode`.
+/// The metadata of one version of a key. Value: a kind byte, then varints; see `encode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionRow {
     Put { sub: i64, create_revision: Revision, version: i64, lease: Option<LeaseId> },
     Tombstone { sub: i64 },
 }
 
-/// A lease. Value: two varints, the second of which is 0 if there is no checkpoint.
+/// A lease. Value: 2 varints; the second is 0 if there is no checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRow {
     pub ttl_secs: i64,
@@ -182,7 +182,7 @@ impl HeadRow {
 }
 
 impl CompactionRow {
-    /// The value of `next` once the round is complete.
+    /// Returns the value of `next` that marks the round as complete.
     pub fn end(&self) -> SubRevision {
         SubRevision { main: self.target.next(), sub: 0 }
     }
@@ -285,8 +285,8 @@ pub fn parse_revision_key(key: &[u8]) -> Option<SubRevision> {
     Some(SubRevision { main, sub: i64::from_be_bytes(sub.try_into().ok()?) })
 }
 
-/// Encodes a user key so that keys sort as before and none is a prefix of another: a zero byte
-/// becomes `00 FF`, and the key ends with `00 01`.
+/// Encodes a user key in an order-preserving, prefix-free form: a zero byte becomes `00 FF`, and
+/// `00 01` terminates the key.
 pub fn escaped(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 2 + 8);
     if key.contains(&0) {
@@ -301,7 +301,7 @@ pub fn escaped(key: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// The first possible row after all versions of a key; `key` is [`escaped`].
+/// Returns the exclusive upper bound of all versions of an escaped `key`.
 pub fn behind(key: &[u8]) -> Vec<u8> {
     let mut behind = key.to_vec();
     if let Some(last) = behind.last_mut() {
@@ -310,7 +310,7 @@ pub fn behind(key: &[u8]) -> Vec<u8> {
     behind
 }
 
-/// Key of the version that was written at `at`; `key` is [`escaped`].
+/// Returns the row key for the version of an escaped `key` at `rev`.
 pub fn version_key(key: &[u8], at: Revision) -> Vec<u8> {
     let mut row = Vec::with_capacity(key.len() + 8);
     row.extend_from_slice(key);
@@ -318,22 +318,22 @@ pub fn version_key(key: &[u8], at: Revision) -> Vec<u8> {
     row
 }
 
-/// The [`escaped`] key and the revision of a row of [`Table::Versions`].
+/// Splits a [`Table::Versions`] row key into the escaped user key and the revision.
 pub fn parse_version_key(row: &[u8]) -> Option<(&[u8], Revision)> {
     let (key, at) = row.split_last_chunk()?;
     key.ends_with(&[0, 1]).then_some(())?;
     Some((key, Revision::from_wire(!i64::from_be_bytes(*at))?))
 }
 
-/// What the stored key of a version shares with the other versions of its user key; `None` for
-/// other rows. The filters of files are made of it.
+/// The prefix extractor for Bloom filters: returns the part of a full key that all versions of a
+/// user key share, or `None` for other rows.
 pub(super) fn of_all_versions(stored: &[u8]) -> Option<&[u8]> {
     let (shared, _) = stored.split_last_chunk::<8>()?;
     (shared.first() == Some(&(Table::Versions as u8)) && shared.ends_with(&[0, 1]))
         .then_some(shared)
 }
 
-/// The user key that was [`escaped`].
+/// Reverses [`escape`].
 pub fn unescaped(escaped: &[u8]) -> Option<Vec<u8>> {
     let mut rest = escaped.strip_suffix(&[0, 1])?;
     if !rest.contains(&0) {
@@ -347,12 +347,12 @@ pub fn unescaped(escaped: &[u8]) -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// Lease ids sort as signed numbers: the sign bit is inverted.
+/// Encodes a lease id with the sign bit flipped, so that ids sort as signed numbers.
 pub fn lease_key(id: LeaseId) -> [u8; 8] {
     (id.get() ^ i64::MIN).to_be_bytes()
 }
 
-/// The lease of a row of [`Table::Leases`] or [`Table::LeaseKeys`], and the rest of the key.
+/// Splits a [`Table::Leases`] or [`Table::LeaseKeys`] row key into the lease id and the remainder.
 pub fn parse_lease_key(row: &[u8]) -> Option<(LeaseId, &[u8])> {
     let (id, behind) = row.split_first_chunk()?;
     Some((LeaseId::from_wire(i64::from_be_bytes(*id) ^ i64::MIN)?, behind))
@@ -386,7 +386,7 @@ pub fn encode_log_id(id: LogId) -> [u8; 24] {
     row
 }
 
-/// The log id at the start of a row, and the rest of the row.
+/// Splits a row into its leading log id and the remainder.
 pub fn decode_log_id(row: &[u8]) -> Option<(LogId, &[u8])> {
     let (term, row) = row.split_first_chunk()?;
     let (node, row) = row.split_first_chunk()?;
@@ -395,7 +395,7 @@ pub fn decode_log_id(row: &[u8]) -> Option<(LogId, &[u8])> {
     Some((LogId { term, node, index }, row))
 }
 
-/// LEB128: seven bits per byte, lowest first; the top bit marks that more bytes follow.
+/// Appends a LEB128 varint: 7 bits per byte, least significant first, with a continuation bit.
 fn put_varint(row: &mut Vec<u8>, number: i64) {
     let mut rest = number.cast_unsigned();
     while rest >= 0x80 {

@@ -1,5 +1,5 @@
-//! The store as its users see it, even after crashes. A crash image is a copy of the directory made
-//! while the store is open, since closing RocksDB writes what a crash would lose.
+//! Storage API and crash tests. A crash image is a copy of the directory taken while the store is
+//! open, because closing RocksDB would flush the data that a crash loses.
 
 mod formats;
 pub(crate) mod tombstones;
@@ -19,7 +19,7 @@ fn position(index: u64) -> Position {
     Position { applied: Some(id), membership: Some((id, membership)) }
 }
 
-/// Writes `rows` rows whose values are `value`, applied up to `index`.
+/// Writes `rows` rows with `value`, and sets the applied index to `index`.
 fn fill(storage: &Storage, index: u64, rows: usize, value: &str) {
     let snapshot = storage.snapshot();
     let mut batch = snapshot.batch();
@@ -127,8 +127,8 @@ fn a_crash_loses_only_what_was_not_flushed() {
     assert_eq!(open(image.path()).snapshot().position().unwrap(), position(2));
 }
 
-/// A copy as made while the store is being written: all files that existed when copying began, and
-/// RocksDB's list of files from when it ended.
+/// Simulates a non-atomic copy of a live store: the files from before `meanwhile`, with the
+/// MANIFEST from after it.
 fn slow_copy(of: &Path, meanwhile: impl FnOnce()) -> TempDir {
     let copied = directory(of);
     meanwhile();
@@ -171,7 +171,7 @@ fn a_copy_that_lacks_files_opens_as_it_was_when_it_had_all() {
     });
     assert!(matches!(refused.err().unwrap(), Error::Files { .. }));
     assert_eq!(asked, position(3).applied);
-    assert_eq!(files(copy.path()), files(before.path()), "nothing was changed");
+    assert_eq!(files(copy.path()), files(before.path()), "files must be unchanged");
 
     let earlier = Storage::open_earlier(copy.path(), Format::NEWEST, |_| true).unwrap();
     assert_eq!(earlier.snapshot().position().unwrap(), position(3));
@@ -184,7 +184,7 @@ fn a_copy_that_lacks_files_opens_as_it_was_when_it_had_all() {
     assert_eq!(rows(&open(copy.path())), expected);
 }
 
-/// RocksDB's files that hold data or list such files, with their bytes.
+/// Returns the names and contents of the SST, MANIFEST and CURRENT files.
 fn files(place: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     for file in fs::read_dir(place.join("state-1")).unwrap().map(Result::unwrap) {
@@ -252,7 +252,7 @@ fn a_crash_at_any_step_of_an_import_leaves_the_old_state_or_the_new_one() {
         assert_eq!(rows(&reopened), *expected.0, "{step}");
         assert_eq!(reopened.snapshot().position().unwrap(), expected.1, "{step}");
         let kept = fs::read_dir(image.path()).unwrap().count();
-        assert!(kept <= 4, "{step}: one generation, LOCK, CURRENT and its next, not {kept}");
+        assert!(kept <= 4, "{step}: expected at most a generation and 3 files, got {kept}");
     }
     assert!(renamed);
 }
@@ -374,12 +374,12 @@ fn a_second_process_on_the_same_directory_is_refused() {
     assert!(matches!(Storage::open(Place::Directory(place.path())), Err(Error::Files { .. })));
 }
 
-/// Bytes of the rows that cursors read during `work`, on this thread.
+/// Returns the bytes that iterators read on this thread during `work`.
 pub(crate) fn bytes_scanned(work: impl FnOnce()) -> u64 {
     counted(rocksdb::PerfMetric::IterReadBytes, work)
 }
 
-/// How much one of RocksDB's counters for this thread rises during `work`.
+/// Returns the increase of a thread-local RocksDB perf counter during `work`.
 fn counted(metric: rocksdb::PerfMetric, work: impl FnOnce()) -> u64 {
     rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::EnableCount);
     let mut context = rocksdb::PerfContext::default();

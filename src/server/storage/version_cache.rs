@@ -1,9 +1,9 @@
-//! The newest version of the keys that were written last, so that most comparisons, puts and gets
-//! need no search in RocksDB.
+//! Cache of the latest version of recently written keys, which saves most compares, puts and gets a
+//! RocksDB seek.
 //!
-//! It is told of each change before that can be read, so it is never behind a reader. It has only
-//! what the store has too, and may forget anything: then readers search. It starts empty, so no
-//! start waits for it.
+//! The cache is updated before a change becomes visible, so it is never behind a reader. It only
+//! duplicates the store and may evict anything; a miss falls back to a seek. It starts empty, so it
+//! does not delay startup.
 
 use std::{
     collections::HashMap,
@@ -16,34 +16,34 @@ use bytes::Bytes;
 use super::Found;
 use base::types::Revision;
 
-/// Parts with locks of their own. One grows or is thinned out in a fraction of a millisecond.
+/// Number of independently locked shards. Resizing or evicting one takes well under 1 ms.
 const SHARDS: usize = 256;
 
-/// Keys in a part: what a hash table of 8,192 places holds. All parts have up to 1.8 million keys
-/// in 100 MB, which is more than the largest Kubernetes clusters have objects.
+/// Maximum keys per shard: the capacity of a hash table with 8,192 buckets. In total that is 1.8
+/// million keys in 100 MB, more than the object count of the largest Kubernetes clusters.
 const SHARD_KEYS_MAX: usize = 7168;
 
-/// Longer rows are not kept: those of leased keys that were written billions of times.
+/// Maximum cached row size. Only leased keys written billions of times exceed it.
 const ROW_BYTES_MAX: usize = 23;
 
-/// What is known of one generation of the store.
+/// The cached latest versions of one generation.
 pub(super) struct Newest {
-    /// Secret, so that clients can't choose keys with the same fingerprint.
+    /// Randomly keyed, so that clients cannot construct fingerprint collisions.
     hasher: RandomState,
     shards: Vec<Mutex<Shard>>,
 }
 
-/// What a batch does to the versions of a key.
+/// A change to a key's versions.
 pub(super) enum Change {
-    /// It has a version that is newer than all others.
+    /// A new latest version was added.
     Newest(Found),
-    /// It has another version, of any age.
+    /// A version was added that may or may not be the latest.
     Added,
     Removed(Revision),
 }
 
-/// Stands for a key, however long that is. Two of a billion keys have the same with a chance of one
-/// in 10^20, far below that of a damaged row passing its checksum.
+/// A 128-bit hash used in place of the key. The collision probability among 1 billion keys is 1 in
+/// 10^20, far below that of a corrupt row passing its checksum.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fingerprint([u64; 2]);
 
@@ -57,7 +57,7 @@ struct Version {
     row: [u8; ROW_BYTES_MAX],
 }
 
-/// Hashes what is a hash already.
+/// A pass-through hasher for values that are already hashes.
 #[derive(Default)]
 struct AsItIs(u64);
 
@@ -73,14 +73,14 @@ impl Newest {
         Fingerprint([0u8, 1].map(|half| self.hasher.hash_one((half, key))))
     }
 
-    /// The version of a key at a revision, if it is known to be the newest of all.
+    /// Returns the key's latest version if it is cached and not newer than the given revision.
     pub(super) fn at(&self, key: &[u8], at: Revision) -> Option<Found> {
         let key = self.fingerprint(key);
         let Version { main, bytes, row } = *self.shard(key).0.get(&key)?;
         (main <= at).then(|| (main, Bytes::copy_from_slice(&row[..bytes.into()])))
     }
 
-    /// Must be called before the change can be read.
+    /// Applies a change. Must be called before the change becomes visible.
     pub(super) fn note(&self, key: Fingerprint, change: Change) {
         let mut shard = self.shard(key);
         let known = match change {
@@ -99,7 +99,7 @@ impl Newest {
 
     fn shard(&self, key: Fingerprint) -> MutexGuard<'_, Shard> {
         let shard = &self.shards[key.0[1] as usize % SHARDS];
-        shard.lock().expect("no code panics while it holds this lock")
+        shard.lock().expect("lock poisoned")
     }
 }
 
@@ -109,7 +109,7 @@ impl Shard {
             *known = version;
             return;
         }
-        // Asked of the table, whose removed keys take up places too: it must not grow once more.
+        // Check the real capacity, which deleted slots reduce: the table must not grow again.
         if self.0.len() == self.0.capacity() && self.0.len() >= SHARD_KEYS_MAX / 2 {
             let mut all: Vec<_> = self.0.drain().collect();
             let older = all.len() - SHARD_KEYS_MAX / 2;
@@ -137,7 +137,7 @@ impl Hash for Fingerprint {
 
 impl Hasher for AsItIs {
     fn write(&mut self, _: &[u8]) {
-        unreachable!("a fingerprint is written as a number");
+        unreachable!("fingerprints use write_u64");
     }
 
     fn write_u64(&mut self, hash: u64) {

@@ -1,10 +1,9 @@
-//! Long work on the store lets other threads go first.
+//! Cooperative yielding for long scans and compactions.
 //!
-//! A write is passed between threads a dozen times. Where a list or a compaction shares the core,
-//! each of them would wait for that to use up its time slice, a few milliseconds. So long work
-//! offers the core every now and then, which costs nothing where nobody wants it. A low priority
-//! would do the same, but also stop a thread that holds one of RocksDB's locks, and starve it on a
-//! busy machine.
+//! A write is handed between threads about 12 times. If a scan shares the core, each handoff would
+//! wait out the scan's time slice, a few milliseconds. Long work therefore yields the CPU
+//! periodically, which is free on an otherwise idle core. A low thread priority would have the same
+//! effect, but could preempt a thread that holds a RocksDB lock, and starve it on a busy machine.
 
 use std::{
     cell::Cell,
@@ -12,29 +11,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long work goes on between two offers, at least and at most.
+/// Bounds on the run time between yields.
 const TURN_MIN: Duration = Duration::from_micros(100);
 const TURN_MAX: Duration = Duration::from_millis(2);
 
-/// Work that had to wait goes on for this fraction of that time, so it gets its share of a core
-/// that is always wanted.
+/// After a yield, work runs for its wait time divided by this, so that it still gets a share of a
+/// saturated core.
 const WAIT_PER_TURN: u32 = 4;
 
-/// Steps between two looks at the clock, which costs about as much as a step.
+/// Steps between clock reads. A clock read costs about as much as a step.
 const STEPS_PER_LOOK: u32 = 8;
 
 thread_local! {
-    /// When this thread's turn ends; `None` unless it does long work.
+    /// End of this thread's current slice; `None` if yielding is disabled.
     static TURN_ENDS: Cell<Option<Instant>> = const { Cell::new(None) };
     static STEPS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Does work on this thread that gives way between the rows it reads.
+/// Runs `work` on this thread, yielding periodically between the rows it reads.
 pub(crate) fn yield_cpu<T>(work: impl FnOnce() -> T) -> T {
     with_turn(Some(Instant::now() + TURN_MIN), work)
 }
 
-/// Does a part of that work without giving way, if it is urgent.
+/// Runs `work`, suspending yielding if `is_urgent`.
 pub(crate) fn ahead_if<T>(is_urgent: bool, work: impl FnOnce() -> T) -> T {
     if is_urgent { with_turn(None, work) } else { work() }
 }

@@ -1,4 +1,4 @@
-//! Backups and damage. Only the leader has figures of the backup; the others show 0.
+//! Backup, corruption and member replacement metrics. Backup values are 0 except on the leader.
 
 use std::sync::atomic::AtomicU64;
 
@@ -25,18 +25,18 @@ impl Care {
         registry.register("orrery_backup_behind_seconds",
             "Age of the oldest write that cannot be restored from the backup", self.behind.clone());
         registry.register("orrery_backup_failures",
-            "Attempts at the backup's target that have failed", self.failures.clone());
+            "Number of failed backup store operations", self.failures.clone());
         registry.register("orrery_backup_trial_timestamp_seconds",
-            "Time of the state that the last good trial restore has reached", self.tried.clone());
+            "Unix time of the state reached by the last successful restore test", self.tried.clone());
         registry.register("orrery_backup_trial_failed",
-            "Whether the last trial restore has failed", self.trial_failed.clone());
+            "Whether the last restore test failed", self.trial_failed.clone());
         registry.register("orrery_backup_unfit_members",
-            "Members that could not go on with the backup if they led", self.unfit.clone());
+            "Number of members that could not continue the backup if elected leader", self.unfit.clone());
         registry.register("orrery_member_damaged",
-            "Whether this member's data is damaged, or differs from that of others", self.damaged.clone());
+            "Whether this member's data is corrupt or differs from its peers'", self.damaged.clone());
         registry.register("orrery_members_replaced",
-            "Members that this leader has removed for one that joins", self.replaced.clone());
+            "Number of members that this leader replaced with a joining member", self.replaced.clone());
         registry.register("orrery_background_panics",
-            "Panics that have stopped the backup or the work for a connected cluster", self.panics.clone());
+            "Number of panics that stopped a backup or migration task", self.panics.clone());
     }
 }

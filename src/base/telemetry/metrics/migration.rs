@@ -1,4 +1,4 @@
-//! Connected clusters, as the leader sees them.
+//! Migration metrics, reported by the leader.
 
 use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
@@ -12,13 +12,13 @@ pub struct Connected {
     up: Family<Labels, Gauge>,
     lag: Family<Labels, Gauge>,
     out_of_step: Family<Labels, Gauge>,
-    /// Of the one source whose data this cluster holds.
+    /// Unlabelled, because a cluster holds the data of at most one source.
     pub failing: Gauge,
 }
 
 impl Connected {
-    /// Whether a cluster answers and, if this one holds its data, the lag in revisions and whether
-    /// their histories differ.
+    /// Sets a source cluster's metrics. `standby` is the lag in revisions and whether the histories
+    /// have diverged, if this cluster holds the source's data.
     pub fn show(&self, name: &str, is_up: bool, standby: Option<(i64, bool)>) {
         let labels = vec![("name", name.to_owned())];
         self.up.get_or_create(&labels).set(is_up.into());
@@ -28,7 +28,7 @@ impl Connected {
         }
     }
 
-    /// A connection is gone, or this member no longer leads.
+    /// Removes a source's series when its connection is deleted or leadership is lost.
     pub fn forget(&self, name: &str) {
         let labels = vec![("name", name.to_owned())];
         for family in [&self.up, &self.lag, &self.out_of_step] {
@@ -39,12 +39,12 @@ impl Connected {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("orrery_connected_cluster_up",
-            "Whether a connected cluster answers", self.up.clone());
+            "Whether a source cluster is reachable", self.up.clone());
         registry.register("orrery_standby_lag_revisions",
-            "Revisions that the side which follows lacks", self.lag.clone());
+            "Number of revisions by which the following side lags", self.lag.clone());
         registry.register("orrery_standby_out_of_step",
-            "Whether this cluster and its source have different histories", self.out_of_step.clone());
+            "Whether this cluster has diverged from its source", self.out_of_step.clone());
         registry.register("orrery_standby_failing",
-            "Whether following the source, or keeping it in step, fails for any reason", self.failing.clone());
+            "Whether syncing from or to the source is failing for any reason", self.failing.clone());
     }
 }

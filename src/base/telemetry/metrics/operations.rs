@@ -1,4 +1,4 @@
-//! How long requests took, by what they asked for.
+//! Request and apply latency metrics, by request type.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -30,7 +30,7 @@ impl Default for Operations {
 }
 
 impl Operations {
-    /// An entry of this kind was applied, and took this long.
+    /// Records the time to apply an entry.
     pub fn applied(&self, kind: RequestKind, succeeded: bool, took: Duration) {
         let labels = |success: String| {
             let op = ("op", format!("{kind:?}"));
@@ -39,18 +39,18 @@ impl Operations {
         self.applied.histogram(kind, succeeded, labels).observe(took);
     }
 
-    /// This many entries took longer than `--warning-apply-duration`.
+    /// Counts entries that took longer than `--warning-apply-duration`.
     pub fn slow(&self, entries: u32) {
         self.slow.inc_by(entries.into());
     }
 
-    /// From the request to the answer of the group.
+    /// Records a request's latency, from arrival to outcome.
     pub fn requested(&self, kind: RequestKind, succeeded: bool, took: Duration) {
         let labels = |success: String| vec![("type", format!("{kind:?}")), ("success", success)];
         self.requested.histogram(kind, succeeded, labels).observe(took);
     }
 
-    /// A range was read in a view.
+    /// Records the time to read a range from a view.
     pub fn read(&self, succeeded: bool, took: Duration) {
         let labels = |success: String| vec![("success", success)];
         self.read.histogram(RequestKind::Range, succeeded, labels).observe(took);
@@ -69,10 +69,10 @@ impl Operations {
     }
 }
 
-/// Histograms that come into being when they are first used, as etcd's do.
+/// Histograms whose series are created on first use, as in etcd.
 struct Timed {
     family: Family<Labels, Histogram, fn() -> Histogram>,
-    /// By operation, then failed and succeeded: looked up once each.
+    /// Resolved series, indexed by request kind and then by success.
     found: [[OnceLock<Histogram>; 2]; RequestKind::COUNT],
 }
 

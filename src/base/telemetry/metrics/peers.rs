@@ -1,5 +1,4 @@
-//! What goes between this member and the others. Members are named by their ids, as etcd writes
-//! them.
+//! Peer traffic and snapshot transfer metrics. Labels hold member ids in etcd's format.
 
 use std::{
     fmt::Display,
@@ -47,7 +46,7 @@ impl Default for Peers {
     }
 }
 
-/// The counters of the connections with one member.
+/// Metrics for the connections to one peer.
 #[derive(Clone)]
 pub struct Peer {
     pub sent_bytes: Counter,
@@ -60,8 +59,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Counts the connection that shows the member to be there as up, until the returned value is
-    /// dropped.
+    /// Counts the peer as active until the returned guard is dropped.
     #[must_use]
     pub fn connected(&self) -> Connected {
         self.active.inc();
@@ -82,7 +80,7 @@ impl Drop for Connected {
 }
 
 impl Peers {
-    /// To be looked up once for each connection.
+    /// Resolves a peer's series. Call once per connection.
     pub fn peer(&self, local: impl Display, remote: impl Display) -> Peer {
         let both = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
         Peer {
@@ -96,7 +94,7 @@ impl Peers {
         }
     }
 
-    /// Whether a member is one of the group, as this one knows it.
+    /// Sets whether `remote` is in the local membership list.
     pub fn known(&self, local: impl Display, remote: impl Display, is_known: bool) {
         let both = vec![("Local", local.to_string()), ("Remote", remote.to_string())];
         self.known.get_or_create_owned(&both).set(i64::from(is_known));
@@ -122,19 +120,19 @@ impl Peers {
     }
 }
 
-/// Snapshots between members.
+/// Metrics for Raft snapshots between members.
 pub struct Snapshots {
     pub sent: SnapshotWay,
     pub received: SnapshotWay,
-    /// Snapshots that are being put in force.
+    /// Number of snapshots being installed.
     pub applying: Gauge,
-    /// From the first chunk until the snapshot is in force.
+    /// Time from the first chunk until the snapshot is installed.
     pub saved: Histogram,
-    /// Making a received snapshot durable.
+    /// Time to sync a received snapshot.
     pub synced: Histogram,
 }
 
-/// Snapshots that go one way.
+/// Snapshot transfer metrics for one direction.
 pub struct SnapshotWay {
     label: fn(&dyn Display) -> Labels,
     under_way: Family<Labels, Gauge>,
@@ -154,8 +152,8 @@ impl SnapshotWay {
         }
     }
 
-    /// A snapshot is under way until the returned value is dropped; it has failed unless that was
-    /// told otherwise.
+    /// Counts a transfer as in flight until the guard is dropped. It is recorded as failed unless
+    /// [`TransferGuard::finish`] is called.
     pub fn begin(&self, member: impl Display) -> SnapshotUnderWay<'_> {
         let labels = (self.label)(&member);
         self.under_way.get_or_create_owned(&labels).inc();
@@ -171,7 +169,7 @@ pub struct SnapshotUnderWay<'a> {
 }
 
 impl SnapshotUnderWay<'_> {
-    /// Returns how long it took.
+    /// Marks the transfer as successful and returns its duration.
     pub fn succeeded(mut self) -> Duration {
         self.succeeded = true;
         self.begun.elapsed()

@@ -1,4 +1,4 @@
-//! Request units by tenant, under Cosmos DB's names.
+//! Per-tenant rate limit metrics, named as in Cosmos DB.
 
 use std::sync::atomic::AtomicU64;
 
@@ -11,7 +11,7 @@ use super::Labels;
 
 #[derive(Default)]
 pub struct Throughput {
-    /// Requests that were refused before they reached any budget.
+    /// Requests denied before rate limiting.
     pub denied: Counter,
     requests: Family<Labels, Counter>,
     units: Family<Labels, Counter<f64, AtomicU64>>,
@@ -32,7 +32,7 @@ pub struct TenantMeters {
 }
 
 impl Throughput {
-    /// [`TenantMeters::count`] takes a position in `methods`.
+    /// Resolves a tenant's series. [`TenantMetrics::count`] takes an index into `methods`.
     pub fn tenant(&'static self, tenant: &str, region: &str, methods: &[&str]) -> TenantMeters {
         let labels = vec![("tenant", tenant.to_owned()), ("region", region.to_owned())];
         let of_method = |method: &&str| {
@@ -50,21 +50,21 @@ impl Throughput {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("orrery_denied_requests",
-            "Requests that failed authentication or authorisation", self.denied.clone());
+            "Number of requests that failed authentication or authorisation", self.denied.clone());
         registry.register("TotalRequests",
-            "Requests that were priced", self.requests.clone());
+            "Number of requests charged request units", self.requests.clone());
         registry.register("TotalRequestUnits",
-            "What they have cost", self.units.clone());
+            "Request units consumed", self.units.clone());
         registry.register("ProvisionedThroughput",
-            "A tenant's own request units a second; with autoscale, those that it has scaled to", self.provisioned.clone());
+            "A tenant's provisioned RU/s, or its current level with autoscale", self.provisioned.clone());
         registry.register("AutoscaleMaxThroughput",
-            "The most that autoscale gives a tenant", self.autoscale_max.clone());
+            "A tenant's autoscale maximum in RU/s", self.autoscale_max.clone());
         registry.register("NormalizedRUConsumption",
-            "Per cent of its own budget that a tenant draws in the whole cluster", self.consumption.clone());
+            "Percentage of its provisioned RU/s that a tenant uses cluster-wide", self.consumption.clone());
         registry.register("orrery_throttled_requests",
-            "Requests that have waited for their budget, or would have", self.throttled.clone());
+            "Number of requests throttled, including in observe-only mode", self.throttled.clone());
         registry.register("orrery_throttled_seconds",
-            "How long they have waited", self.waited.clone());
+            "Total time that requests spent throttled", self.waited.clone());
     }
 }
 
@@ -83,14 +83,14 @@ impl TenantMeters {
         self.waited.inc_by(seconds);
     }
 
-    /// Request units a second, and the per cent of them that are drawn.
+    /// Sets the provisioned and maximum RU/s, and the percentage consumed.
     pub fn budget(&self, provisioned: f64, autoscale_max: f64, consumption: f64) {
         self.of.provisioned.get_or_create(&self.labels).set(provisioned);
         self.of.autoscale_max.get_or_create(&self.labels).set(autoscale_max);
         self.of.consumption.get_or_create(&self.labels).set(consumption);
     }
 
-    /// The tenant is gone, though requests of it may still be under way.
+    /// Removes a deleted tenant's series. Its requests may still be in flight.
     pub fn forget(&self) {
         let Throughput {
             requests,

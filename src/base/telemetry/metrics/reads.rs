@@ -1,4 +1,4 @@
-//! Reads, by how fresh they had to be.
+//! Read metrics, by consistency level.
 
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
@@ -8,19 +8,19 @@ use prometheus_client::{
 use super::Labels;
 use crate::types::Level;
 
-/// Reads of clients, and the rounds that ask the leader how far a read must see.
+/// Metrics for client reads and `ReadIndex` rounds.
 #[derive(Default)]
 pub struct Reads {
     pub slow_rounds: Counter,
     pub failed_rounds: Counter,
-    /// Those that no read waits for: they keep bounded reads from waiting.
+    /// Background rounds, which keep bounded-staleness reads from having to wait.
     pub beacon_rounds: Counter,
     served: ByLevel,
     failed: ByLevel,
 }
 
 impl Reads {
-    /// A read at that level has been answered, or refused with an error.
+    /// Counts a completed or failed read.
     pub fn done(&self, level: Level, succeeded: bool) {
         let by_level = if succeeded { &self.served } else { &self.failed };
         by_level.counters[level as usize].inc();
@@ -33,15 +33,15 @@ impl Reads {
         registry.register("etcd_server_read_indexes_failed",
             "Read indexes that could not be asked for", self.failed_rounds.clone());
         registry.register("orrery_freshness_rounds",
-            "Read indexes asked for to keep bounded reads from waiting", self.beacon_rounds.clone());
+            "Number of background read index requests for bounded-staleness reads", self.beacon_rounds.clone());
         registry.register("orrery_reads",
-            "Reads answered, by their level of consistency", self.served.family.clone());
+            "Number of reads served, by consistency level", self.served.family.clone());
         registry.register("orrery_reads_failed",
-            "Reads answered with an error, by their level of consistency", self.failed.family.clone());
+            "Number of failed reads, by consistency level", self.failed.family.clone());
     }
 }
 
-/// A counter for each level, all of them there from the start.
+/// One counter per consistency level, all created up front.
 struct ByLevel {
     family: Family<Labels, Counter>,
     counters: [Counter; Level::ALL.len()],

@@ -1,4 +1,4 @@
-//! How long this member waits for a leader, and how far away the others are.
+//! Election timeout and peer round-trip metrics.
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
@@ -17,8 +17,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The election timeout in force, and the usual round trip to the farthest voter, once it is
-    /// known.
+    /// Sets the active election timeout and the typical round-trip time to the farthest voter.
     pub fn show(&self, election: Duration, round_trip: Option<Duration>) {
         self.election.set(election.as_secs_f64());
         self.round_trip.set(round_trip.unwrap_or_default().as_secs_f64());
@@ -27,11 +26,11 @@ impl Timing {
     #[rustfmt::skip] // a table
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("orrery_election_timeout_seconds",
-            "The election timeout that this member goes by", self.election.clone());
+            "This member's active election timeout", self.election.clone());
         registry.register("orrery_farthest_voter_round_trip_seconds",
-            "The usual round trip to the voter farthest from this member, 0 while it is not known",
+            "Typical round-trip time to the farthest voter, or 0 if unknown",
             self.round_trip.clone());
         registry.register("orrery_timing_changes",
-            "Changes of the election timeout since the start", self.changes.clone());
+            "Number of election timeout changes since startup", self.changes.clone());
     }
 }

@@ -1,4 +1,4 @@
-//! A certificate, as far as it matters for letting its holder in.
+//! Parsing of the X.509 certificate fields needed for verification.
 
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use x509_parser::{
@@ -13,45 +13,45 @@ use x509_parser::{
 use super::names::{Constraints, Name};
 use crate::tls::{der, x509};
 
-/// Names and signatures are kept as in the file: nothing needs them in another form.
+/// A parsed certificate. Names and signatures stay DER-encoded; no other form is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// All of it.
+    /// The complete encoding.
     pub der: Vec<u8>,
     pub subject: Vec<u8>,
     pub issuer: Vec<u8>,
     pub serial: Vec<u8>,
-    /// Seconds since 1970; both ends count.
+    /// The validity period in Unix seconds, inclusive.
     pub valid: std::ops::RangeInclusive<i64>,
     pub key: Key,
     pub signature: Signature,
     pub version: X509Version,
-    /// Whether it says that it is an authority; `None` when it says nothing.
+    /// The basic constraints extension, if present.
     pub authority: Option<BasicConstraints>,
-    /// Whether its key may sign certificates, as far as it says what the key is for.
+    /// True unless the key usage extension excludes certificate signing.
     pub may_sign: bool,
-    /// `None` when it is good for everything.
+    /// The extended key usages; `None` if unrestricted.
     pub purposes: Option<Purposes>,
-    /// The extension with the alternative names, and the names.
+    /// The SAN extension, raw and parsed.
     pub names: Option<(Vec<u8>, Vec<Name>)>,
     pub constraints: Option<Constraints>,
-    /// Something critical in it is not known here.
+    /// True if there is an unhandled critical extension.
     pub is_beyond_us: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// `SubjectPublicKeyInfo`, which contains the other two.
+    /// The `SubjectPublicKeyInfo`, which contains the other two fields.
     pub info: SubjectPublicKeyInfoDer<'static>,
-    /// `AlgorithmIdentifier`, without its head.
+    /// The `AlgorithmIdentifier`, without its DER header.
     pub algorithm: Vec<u8>,
     pub bits: Vec<u8>,
 }
 
-/// What the issuer has signed, and how.
+/// An issuer's signature, with the signed data and the algorithm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signature {
-    /// `AlgorithmIdentifier`, without its head.
+    /// The `AlgorithmIdentifier`, without its DER header.
     pub algorithm: Vec<u8>,
     pub message: Vec<u8>,
     pub bits: Vec<u8>,
@@ -64,18 +64,18 @@ pub struct Purposes {
 }
 
 impl Certificate {
-    /// `None` when it is malformed.
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     pub fn read(bytes: &[u8]) -> Option<Certificate> {
         let mut parser = X509CertificateParser::new().with_deep_parse_extensions(false);
         let (rest, parsed) = parser.parse(bytes).ok()?;
-        // The outer algorithm must be the signed one, and bits come in whole bytes.
+        // The outer algorithm must match the signed one, and bit strings must be whole bytes.
         let is_whole = parsed.signature == parsed.signature_algorithm
             && parsed.signature_value.unused_bits == 0
             && parsed.public_key().subject_public_key.unused_bits == 0;
         if !rest.is_empty() || !is_whole {
             return None;
         }
-        // The library does not check the types of these, which are outside of what is signed.
+        // x509-parser does not check the tags of these fields, which the signature does not cover.
         let [_, algorithm, bits] = &der::written(der::content(bytes)?)?[..] else { return None };
         if !bits.starts_with(&[der::BIT_STRING]) {
             return None;
@@ -101,7 +101,7 @@ impl Certificate {
             constraints: None,
             is_beyond_us: false,
         };
-        // Only the third version has extensions, and each of them once.
+        // Only v3 certificates may have extensions, and each at most once.
         let extensions = parsed.extensions_map().ok()?;
         if parsed.version() != X509Version::V3 && !extensions.is_empty() {
             return None;
@@ -135,14 +135,14 @@ impl Certificate {
         Some(())
     }
 
-    /// Its name in messages.
+    /// Returns the common name, for error messages.
     pub fn name(&self) -> String {
         x509::subject_name(&self.der).unwrap_or_default()
     }
 }
 
-/// Extensions that are known, and make no difference here. Any policy will do, unless an authority
-/// demands one, which is in an extension that is not known here.
+/// Known extensions that do not affect verification. Any policy is acceptable unless a CA requires
+/// one, and that takes the policy constraints extension, which is unhandled.
 const PASSED_OVER: &[oid::Oid<'static>] = &[
     oid::OID_X509_EXT_CERTIFICATE_POLICIES,
     oid::OID_X509_EXT_POLICY_MAPPINGS,
@@ -162,7 +162,7 @@ impl Key {
     }
 }
 
-/// A value with nothing after it.
+/// Returns the parsed value if there is no trailing data.
 fn whole<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
     parsed.ok().filter(|(rest, _)| rest.is_empty()).map(|(_, value)| value)
 }

@@ -1,4 +1,4 @@
-//! Lists of revoked certificates.
+//! Certificate revocation lists (CRLs).
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::tls::der;
 
-/// Certificates that their issuer has revoked, by their numbers.
+/// The serial numbers revoked by one issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List {
     issuer: Vec<u8>,
@@ -23,7 +23,7 @@ pub struct List {
 }
 
 impl List {
-    /// `None` when it is malformed or of an unknown kind, such as one that only changes another.
+    /// Parses a CRL. Returns `None` if it is malformed or unsupported, such as a delta CRL.
     pub fn read(bytes: &CertificateRevocationListDer<'_>) -> Option<List> {
         let (rest, list) = CertificateRevocationList::from_der(bytes).ok()?;
         let is_known = list.extensions().iter().all(|it| match it.parsed_extension() {
@@ -46,10 +46,10 @@ impl List {
         })
     }
 
-    /// A list counts for certificates of the authority that it names, which must have signed it.
+    /// Checks `certificate` if it has the same issuer as the CRL, which must have signed the CRL.
     ///
     /// # Errors
-    /// The certificate is revoked, or it cannot be known whether it is.
+    /// Fails if the certificate is revoked or the CRL's signature is invalid.
     pub fn check(
         &self,
         certificate: &Certificate,

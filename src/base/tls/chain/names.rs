@@ -1,14 +1,14 @@
-//! The names in a certificate, and those that an authority may sign for.
+//! Subject alternative names and X.509 name constraints, matched by the rules of Go's crypto/x509.
 
 use x509_parser::asn1_rs::{Any, Class, Tag};
 
 use crate::tls::der;
 
-/// Most comparisons of names with constraints for one certificate. A client with an authority of
-/// its own could ask for millions.
+/// Maximum number of name constraint comparisons per certificate. A client with its own
+/// intermediate CA could otherwise force millions.
 const COMPARISONS_MAX: usize = 250_000;
 
-/// What a certificate is for.
+/// A subject alternative name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Name {
     Address(Vec<u8>),
@@ -21,19 +21,19 @@ pub enum Name {
         domain: String,
         text: String,
     },
-    /// Of no use where an authority may sign for some names only.
+    /// An unparsable name. Rejected if any name constraints apply.
     Odd(String),
 }
 
-/// The names that an authority may sign for, and those among them that it may not.
+/// A CA's permitted and excluded name subtrees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Constraints {
     permitted: Vec<Subtree>,
     excluded: Vec<Subtree>,
 }
 
-/// A part of all names of one kind. An empty domain is all of them, and one that begins with a dot
-/// is what is below it.
+/// One name constraint. An empty domain matches all names of its type; a leading dot matches
+/// subdomains only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Subtree {
     Network {
@@ -47,7 +47,7 @@ enum Subtree {
         domain: String,
     },
     Link(String),
-    /// The beginning of a subject. Go ignores it, unless it is critical.
+    /// A prefix of the subject DN. Go ignores this constraint unless it is critical.
     Subject(Vec<u8>),
 }
 
@@ -58,7 +58,7 @@ enum Side {
 }
 
 impl Name {
-    /// Those in the extension for alternative names. `None` when they are malformed.
+    /// Parses a SAN extension. Returns `None` if it is malformed.
     pub fn read(extension: &[u8]) -> Option<Vec<Name>> {
         let mut names = Vec::new();
         for value in der::sequence(extension)? {
@@ -101,7 +101,7 @@ impl Name {
         }
     }
 
-    /// As Go's messages have it.
+    /// Formats the name as in Go's error messages.
     fn described(&self) -> String {
         match self {
             Name::Address(bytes) => format!("IP address \"{}\"", address(bytes)),
@@ -114,7 +114,7 @@ impl Name {
 }
 
 impl Constraints {
-    /// The constraints, and whether all of them can be checked. `None` when they are malformed.
+    /// Parses the extension, and reports whether all constraints are handled. `None` if malformed.
     pub fn read(extension: &[u8]) -> Option<(Constraints, bool)> {
         let mut constraints = Constraints::default();
         let mut is_all = true;
@@ -140,7 +140,7 @@ impl Constraints {
     }
 
     /// # Errors
-    /// Names the first that the authority may not sign for.
+    /// Fails on the first name that violates the constraints.
     pub fn check(&self, names: &[Name], subject: &[u8]) -> Result<(), String> {
         let subtrees = self.permitted.len() + self.excluded.len();
         if names.len().saturating_mul(subtrees) > COMPARISONS_MAX {
@@ -157,7 +157,7 @@ impl Constraints {
             .map_err(|why| format!("subject {why}"))
     }
 
-    /// `holds` says whether a name is in a subtree, if that is about such names.
+    /// Checks one name. `matches` tests it against a subtree, returning `None` for other types.
     fn judge(&self, holds: impl Fn(&Subtree, Side) -> Option<bool>) -> Result<(), &'static str> {
         let mut permitted = self.permitted.iter().filter_map(|it| holds(it, Side::Permitted));
         if let Some(first) = permitted.next()
@@ -174,7 +174,7 @@ impl Constraints {
 }
 
 impl Subtree {
-    /// `None` when it is malformed, and `Some(None)` when it is about an unknown kind of names.
+    /// Returns `None` if malformed, and `Some(None)` for an unsupported name type.
     fn read(base: &Any<'_>) -> Option<Option<Subtree>> {
         let bytes = base.data;
         Some(Some(match kind(base)? {
@@ -197,7 +197,7 @@ impl Subtree {
         }))
     }
 
-    /// `None` when it is about other kinds of names.
+    /// Returns whether `name` is in this subtree, or `None` if their types differ.
     fn holds(&self, name: &Name, side: Side) -> Option<bool> {
         match (self, name) {
             (Subtree::Network { address, mask }, Name::Address(bytes)) => {
@@ -241,7 +241,7 @@ impl Subtree {
     }
 }
 
-/// The number by which a `GeneralName`, or one of the two lists of constraints, says what it is.
+/// Returns the context-specific tag of a `GeneralName` or of a subtree list.
 fn kind(value: &Any<'_>) -> Option<u32> {
     (value.class() == Class::ContextSpecific).then_some(value.tag().0)
 }
@@ -256,7 +256,7 @@ fn address(bytes: &[u8]) -> String {
     address.map(|address| address.to_string()).unwrap_or_default()
 }
 
-/// `None` for quoted ones, too: nothing that is meant for servers and clients has them.
+/// Splits an email address. Quoted local parts are rejected; TLS certificates do not use them.
 fn mailbox(text: &str) -> Option<(&str, &str)> {
     let (mailbox, domain) = text.rsplit_once('@')?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c);
@@ -285,7 +285,7 @@ fn is_within(domain: &str, above: &str) -> bool {
     }
 }
 
-/// Whether `*.example.com` can stand for a name in `bad.example.com`.
+/// Returns true if a wildcard such as `*.example.com` can match a `base` such as `bad.example.com`.
 fn may_stand_for(wildcard: &str, above: &str) -> bool {
     let parent = |name: &str| name.find('.').map(|at| name[at..].to_ascii_lowercase());
     wildcard.starts_with('*') && parent(wildcard).is_some_and(|it| Some(it) == parent(above))

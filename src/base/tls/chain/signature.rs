@@ -1,4 +1,4 @@
-//! Which key has signed what: certificates, and the handshakes that they are shown in.
+//! Signature verification for certificates and TLS handshakes.
 
 use rustls::{
     DigitallySignedStruct, Error, PeerMisbehaved, SignatureScheme,
@@ -10,10 +10,10 @@ use rustls::{
 use super::certificate::{Certificate, Key, Signature};
 
 impl Key {
-    /// Whether the signature is by this key.
+    /// Verifies that `signature` was made with this key.
     ///
     /// # Errors
-    /// Why not, as Go puts it.
+    /// Fails with Go's error message.
     pub fn check(
         &self,
         signature: &Signature,
@@ -36,8 +36,8 @@ impl Key {
     }
 }
 
-/// Checks whether the side that shows a certificate has its key. The library does so only for
-/// certificates that it can read, which those of X.509's first version are not.
+/// Verifies handshake signatures, which prove possession of the certificate's key. The functions in
+/// rustls cannot be used directly because they do not parse X.509 v1 certificates.
 #[derive(Clone, Copy, Debug)]
 pub struct Signatures(WebPkiSupportedAlgorithms);
 
@@ -46,12 +46,12 @@ impl Signatures {
         Signatures(provider.signature_verification_algorithms)
     }
 
-    /// For signatures of certificates.
+    /// Returns the algorithms accepted for certificate signatures.
     pub fn algorithms(&self) -> &'static [&'static dyn SignatureVerificationAlgorithm] {
         self.0.all
     }
 
-    /// Those that the other side may sign a handshake with.
+    /// Returns the schemes accepted for handshake signatures.
     pub fn schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_schemes()
     }
@@ -66,7 +66,7 @@ impl Signatures {
         let scheme = self.0.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
         let (_, algorithms) =
             scheme.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-        // In this version a scheme names the hash, and the curve is that of the key.
+        // In TLS 1.2 the scheme determines only the hash; the curve comes from the key.
         let algorithm = algorithms.iter().find(|it| *it.public_key_alg_id() == *key.algorithm);
         let is_signed = algorithm
             .is_some_and(|it| it.verify_signature(&key.bits, message, signed.signature()).is_ok());

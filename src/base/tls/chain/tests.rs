@@ -1,4 +1,4 @@
-//! The shapes in tests/fixtures/certificates, and what Go makes of them.
+//! Compares chain verification with Go's verdicts, recorded in tests/fixtures/certificates.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn new_year(year: &str) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(days).unwrap() * 24 * 60 * 60))
 }
 
-/// `taken`, or why not.
+/// Returns the fixture's success marker `taken`, or the error message.
 fn judge(shown: &str, trusted: &str, asked: &str, year: &str) -> String {
     let Some(shown) = read(shown) else { return Refusal::Malformed.to_string() };
     let authorities = Authorities { certificates: read(trusted).unwrap(), revoked: Vec::new() };
@@ -38,7 +38,8 @@ fn judge(shown: &str, trusted: &str, asked: &str, year: &str) -> String {
     "taken".to_owned()
 }
 
-/// Go says more about why an authority was passed over, and has other words for a few errors.
+/// Compares only message prefixes: Go gives more detail on rejected issuers, and words a few errors
+/// differently.
 #[test]
 fn certificates_are_taken_and_refused_as_go_does_it() {
     let mut count = 0;
@@ -63,7 +64,7 @@ fn certificates_are_taken_and_refused_as_go_does_it() {
     assert!(count > 100, "{count}");
 }
 
-/// Neither what is signed nor the signature can be changed, nor what is around them.
+/// Covers the signed data, the signature and the framing around them.
 #[test]
 fn a_certificate_with_a_changed_bit_is_refused() {
     let authorities = Authorities { certificates: read("ca").unwrap(), revoked: Vec::new() };

@@ -1,4 +1,4 @@
-//! Certificates by an authority that the user has already.
+//! Tests of issuing certificates from a user-supplied CA.
 
 use rustls::{
     RootCertStore,
@@ -15,7 +15,7 @@ fn folder(cert: &str, key: &str) -> TempDir {
     dir
 }
 
-/// Two programs must agree on that.
+/// Verifies with both our verifier and webpki.
 #[test]
 fn what_an_own_authority_signs_leads_to_it() {
     for (name, forms) in [

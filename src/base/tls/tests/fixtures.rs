@@ -1,11 +1,11 @@
-//! Handshakes with certificates as people make them.
+//! Handshake tests with real-world certificate and file variants.
 
 use super::*;
 
 const CERTIFICATES: &str = include_str!("../../../../tests/fixtures/certificates/certificates.pem");
 const KEYS: &str = include_str!("../../../../tests/fixtures/certificates/keys.pem");
 
-/// The section with this name in one of the files.
+/// Returns the named section of a fixture file.
 fn section(text: &'static str, name: &str) -> &'static str {
     let sections = text.split("# ").filter_map(|section| section.split_once('\n'));
     sections.into_iter().find(|(known, _)| *known == name).unwrap().1
@@ -46,7 +46,7 @@ fn files(dir: &TempDir, name: &str, versions: Versions) -> Files {
     }
 }
 
-/// The server's own key is one on P-521.
+/// The server uses a P-521 key.
 #[test]
 fn clients_come_in_with_certificates_as_people_make_them() {
     let dir = TempDir::new().unwrap();
@@ -92,7 +92,7 @@ fn keys_are_agreed_on_as_gos_clients_prefer_it() {
     assert_eq!(group, rustls::NamedGroup::X25519MLKEM768);
 }
 
-/// Before and after a certificate there is what else people have in such files.
+/// Covers missing newlines, surrounding text and CRLF line endings.
 #[test]
 fn files_are_read_as_people_join_them() {
     let dir = TempDir::new().unwrap();
@@ -111,7 +111,7 @@ fn files_are_read_as_people_join_them() {
     }
 }
 
-/// In one line, by file, and by certificate where there are several.
+/// Errors are one line and name the file, and the certificate's position within it.
 #[test]
 fn what_cannot_be_used_is_named_with_the_reason() {
     let dir = TempDir::new().unwrap();
@@ -133,17 +133,17 @@ fn what_cannot_be_used_is_named_with_the_reason() {
     let cases = [
         ("key", key("encrypted").to_owned(), ": holds an encrypted private key"),
         ("key", key("encrypted-older").to_owned(), ": holds an encrypted private key"),
-        ("key", key("secp256k1").to_owned(), ": its private key cannot be used: it must be RSA"),
-        ("key", cut(key("self")), ": its private key is cut off"),
+        ("key", key("secp256k1").to_owned(), ": unsupported private key: it must be RSA"),
+        ("key", cut(key("self")), ": private key is truncated"),
         ("key", own.to_owned(), ": holds no private key, but a certificate"),
         ("key", key("home").to_owned(), ")"),
-        ("cert", cut(own), ": certificate 1 is cut off"),
-        ("cert", own.to_owned() + &cut(authority), ": certificate 2 is cut off"),
+        ("cert", cut(own), ": certificate 1 is truncated"),
+        ("cert", own.to_owned() + &cut(authority), ": certificate 2 is truncated"),
         ("cert", cut(own) + "\n" + authority, ": certificate 1 "),
-        ("cert", own.replace("MII", "M!I"), ": certificate 1 is damaged"),
+        ("cert", own.replace("MII", "M!I"), ": certificate 1 is corrupt"),
         ("cert", key("self").to_owned(), ": holds no certificate, but a private key"),
         ("cert", certificate("home").to_owned(), ": tls: private key does not match public key"),
-        ("trusted", own.to_owned() + &cut(authority), ": certificate 2 is cut off"),
+        ("trusted", own.to_owned() + &cut(authority), ": certificate 2 is truncated"),
         ("trusted", own.to_owned() + &own.replace("MII", "MIJ"), ": certificate 2 cannot be read"),
     ];
     for (file, content, expected) in cases {

@@ -1,4 +1,4 @@
-//! The key space cut at some keys, with the number of keys from each cut to the next.
+//! A partition of the key space, with the key count between adjacent boundaries.
 
 use std::{
     collections::BTreeMap,
@@ -9,49 +9,49 @@ use bytes::Bytes;
 
 use base::types::KeyRange;
 
-/// Most fences: a count adds them up in a tenth of a millisecond, and ten million keys leave a few
-/// thousand to walk at each end of a range.
+/// Maximum number of boundaries. Summing them takes 0.1 ms, and with 10 million keys a few thousand
+/// remain to scan at each end of a range.
 const FENCES_MAX: usize = 16 << 10;
 
-/// No longer key becomes a fence, which bounds the memory of all to 16 MiB.
+/// Maximum length of a boundary key, which limits their total memory to 16 MiB.
 const KEY_BYTES_MAX: usize = 1 << 10;
 
-/// Keys between two fences while there are few. So few that tests with a dozen keys use fences.
+/// Minimum number of keys between boundaries. Small enough that tests with 12 keys use them.
 const SPACING_MIN: i64 = 2;
 
-/// Fences stand closer together the fewer keys there are.
+/// Boundary keys and their counts. The spacing grows with the number of keys.
 #[derive(Default)]
 pub struct Fences {
-    /// How many keys there are from each fence to the next, or to the end of the key space; `None`
-    /// where that is not known, as before the first one.
+    /// Key count from each boundary to the next, or to the end of the key space; `None` if unknown.
+    /// The count before the first boundary is always unknown.
     keys: BTreeMap<Bytes, Option<i64>>,
     spacing: i64,
 }
 
-/// A range whose keys have to be walked.
+/// A subrange with no cached count, which must be scanned.
 pub struct Part {
     pub range: KeyRange,
-    /// It begins and ends at fences, so that knowing it takes no new ones.
+    /// True if both ends are boundaries already, so caching the count adds none.
     pub is_fenced: bool,
 }
 
 impl Fences {
-    /// No fences yet, for a walk that leaves so many keys between two.
+    /// Creates an empty set for a scan that places a boundary every `spacing` keys.
     pub fn spaced(spacing: i64) -> Fences {
         Fences { keys: BTreeMap::new(), spacing }
     }
 
-    /// Keys that should lie between two fences.
+    /// Returns the target number of keys between boundaries.
     pub fn spacing(&self) -> i64 {
         self.spacing.max(SPACING_MIN)
     }
 
-    /// Whether a key is short enough to be a fence.
+    /// Returns true if `key` is short enough to be a boundary.
     pub fn takes(key: &[u8]) -> bool {
         key.len() <= KEY_BYTES_MAX
     }
 
-    /// Adds a fence behind all others, with the number of keys from there to the next.
+    /// Appends a boundary with the number of keys from it to the next.
     pub fn push(&mut self, fence: Bytes, keys: i64) {
         self.keys.insert(fence, Some(keys));
         self.thin_out();
@@ -63,7 +63,7 @@ impl Fences {
         }
     }
 
-    /// The keys that are known to be in a range, and its parts that are not known.
+    /// Returns the cached key count within `range`, and the gaps that it does not cover.
     pub(super) fn count(&self, range: &KeyRange) -> (i64, Vec<Part>) {
         let Some((start, end)) = ends(range) else {
             return (0, vec![Part { range: range.clone(), is_fenced: false }]);
@@ -94,8 +94,8 @@ impl Fences {
         (known, unknown)
     }
 
-    /// Puts the fences that a walk has found in the place of those in its range. The first of them
-    /// is at the start of the range.
+    /// Replaces the boundaries in `range` with those from a scan, the first of which must be at the
+    /// start of the range.
     pub(super) fn replace(&mut self, range: &KeyRange, found: Fences) {
         let Some((start, end)) = ends(range) else { return };
         if !Fences::takes(start) || end.is_some_and(|end| !Fences::takes(end)) {
@@ -110,7 +110,7 @@ impl Fences {
         self.thin_out();
     }
 
-    /// Makes sure that there is a fence at this key. Both sides of a new one are unknown.
+    /// Ensures that `key` is a boundary. The counts on both sides of a new boundary are unknown.
     fn cut(&mut self, key: &Bytes) {
         match self.at_or_before(key) {
             Some((fence, _)) if fence == key => return,
@@ -120,13 +120,13 @@ impl Fences {
         self.keys.insert(Bytes::copy_from_slice(key), None);
     }
 
-    /// If there are too many fences, keeps at most half as many as there may be: those that have a
-    /// share of all known keys behind them, and those where the known ones end.
+    /// Merges intervals once the limit is exceeded, leaving at most half of it. Keeps boundaries
+    /// that start an equal share of the counted keys, and those where counted ranges end.
     fn thin_out(&mut self) {
         if self.keys.len() <= FENCES_MAX {
             return;
         }
-        let shares = i64::try_from(FENCES_MAX / 4).expect("it is a small number");
+        let shares = i64::try_from(FENCES_MAX / 4).expect("constant fits in i64");
         self.spacing = self.keys.values().flatten().sum::<i64>() / shares + 1;
         let mut kept: Vec<(Bytes, Option<i64>)> = Vec::new();
         for (fence, keys) in std::mem::take(&mut self.keys) {
@@ -146,7 +146,7 @@ impl Fences {
     }
 }
 
-/// Where a range starts, and ends unless the key space does; `None` for one key or none.
+/// Returns a range's start and optional end, or `None` for a single key or an empty range.
 fn ends(range: &KeyRange) -> Option<(&Bytes, Option<&Bytes>)> {
     match range {
         KeyRange::Between(start, end) if start < end => Some((start, Some(end))),
@@ -167,14 +167,14 @@ mod tests {
         KeyRange::Between(key(from), key(to))
     }
 
-    /// As after a walk over these numbers, each of which is a key.
+    /// Simulates a scan that finds one key per number in `from..to`.
     fn learn(fences: &mut Fences, from: i64, to: i64) {
         let mut found = Fences::default();
         (from..to).for_each(|number| found.push(key(number), 1));
         fences.replace(&range(from, to), found);
     }
 
-    /// Checks that the keys add up, and returns how many have to be walked.
+    /// Checks that the counts add up, and returns the number of keys left to scan.
     #[track_caller]
     fn walked(fences: &Fences, from: i64, to: i64) -> i64 {
         let number = |key: &Bytes| str::from_utf8(key).unwrap().parse::<i64>().unwrap();

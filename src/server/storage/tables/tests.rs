@@ -1,4 +1,4 @@
-//! Keys and rows come back as they were written, and sort as they must.
+//! Round-trip and ordering tests of the key and row encodings.
 
 use super::*;
 use proptest::prelude::*;
@@ -8,7 +8,7 @@ fn revision() -> impl Strategy<Value = Revision> {
 }
 
 fn lease() -> impl Strategy<Value = LeaseId> {
-    any::<i64>().prop_filter_map("zero is no lease", LeaseId::from_wire)
+    any::<i64>().prop_filter_map("lease id must be nonzero", LeaseId::from_wire)
 }
 
 fn user_key() -> impl Strategy<Value = Vec<u8>> {
