@@ -18,7 +18,7 @@ use super::{
     coverage::Coverage,
     machine::{Broken, VOTERS, WITH_A_WITNESS},
     mutants::Lie,
-    world::{Finding, Report, joining, run},
+    world::{Finding, Report, join, run},
 };
 
 /// Small sample for regular test runs. `make simulate` runs thousands.

@@ -12,44 +12,44 @@ pub const USAGE: &str = "\
 Usage:
 
   orrery [flags]
-    Start a member. Takes etcd's flags, and its variables: ETCD_ and the flag in capitals.
+    Start a member. Accepts etcd's flags and their ETCD_* environment variables.
 
   orrery --config-file FILE
-    Start a member configured by a YAML file, which replaces all other flags and variables.
+    Start a member from a YAML file. All other flags and ETCD_* variables are ignored.
     A duration without a unit is in nanoseconds.
 
   orrery certs --out DIR --host NAME...
-    Create an authority and certificates for members and clients.
+    Generate a CA and TLS certificates for members and clients.
 
   orrery backup list | status | verify | restore
-    See what --backup-to has made, and make a cluster of any moment in it.
+    Inspect the continuous backup, and restore a cluster to a point in time.
 
   orrery history KEY | diff | undo
-    Show how keys have changed, and bring back what they were.
+    Show how keys have changed, and revert them to earlier values.
 
   orrery upgrade check
-    Check a running cluster before it is upgraded to this program.
+    Check that a running cluster is ready for a rolling upgrade to this binary.
 
   orrery cluster connect | list | show | cutover | rollback | delete
-    Watch over a running etcd, keep a standby of it, move it here while it runs, and back.
+    Monitor a running etcd, keep a standby of it, migrate from it live, or roll back.
 
   orrery throughput show | set | calibrate
-    Give tenants budgets of request units, and see what they use.
+    Set per-tenant rate limits in request units, and show usage.
 
   orrery region list | configure | failover | set-priorities | offline | online | add | remove
-    Choose the region of the leader, and what happens when that region is lost.
+    Manage regions, leader placement and regional failover.
 
   orrery region force-recover
-    Show what survives the permanent loss of a majority, and continue with it.
+    Recover from a permanent loss of quorum, using a surviving member's data.
 
   orrery snapshot save | status | restore FILE
-    Save a member's state, inspect it, and start a member from it or from etcd's data.
+    Save or inspect a snapshot, or restore from a snapshot or an etcd data directory.
 
   orrery up | verify | down
-    Start a cluster of several regions on this machine, check it, stop it.
+    Start, check or stop a multi-region cluster on this machine.
 
   orrery chaos | sla
-    Break a part of that cluster for a while; measure what its clients get.
+    Inject faults into the local cluster; measure availability, latency and consistency.
 
   orrery version | --version
     Show the version.
@@ -58,7 +58,7 @@ Usage:
     Show this list, or the help of a command.
 
   orrery -h | --help
-    Show the flags of a member, too.
+    Show this list and all server flags.
 ";
 
 /// Help sections and their headings, in display order.

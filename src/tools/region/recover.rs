@@ -212,7 +212,7 @@ fn summary(report: &RegionsForceRecoverResponse, newest: &MemberLeft) -> String 
     let voters = || report.members.iter().filter(|member| !member.is_learner);
     let answer = voters().filter(|member| member.log.is_some()).count();
     format!(
-        "{answer} of {} voters answer: no majority; {} has the most of the log\n{}",
+        "{answer} of {} voters respond: no majority; {} has the most recent log\n{}",
         voters().count(),
         newest.name,
         beyond(report, newest)
@@ -241,12 +241,12 @@ fn done(
     recovery: Recovery,
 ) -> String {
     format!(
-        "{name} is a cluster of its own and serves: {cluster}, epoch {epoch}\n\
+        "{name} is serving as a single-member cluster: {cluster}, epoch {epoch}\n\
          entries known to be committed: {} before, {} now\n\
-         revision: {seen} before, {} now; all that was before counts as compacted\n\
+         revision: {seen} before, {} now; all earlier revisions are compacted\n\
          may be lost: writes that the lost members acknowledged after revision {seen} and that \
          never reached {name}\n\
-         the other members join anew, with empty data directories: see docs/regions.md\n",
+         the other members must rejoin with empty data directories: see docs/regions.md\n",
         log.committed,
         report.committed,
         recovery.revision,
@@ -363,7 +363,7 @@ eastus      m3      voter  no answer    -          -        -         -
 japaneast   m2      voter  45 (term 3)  41         41       32        125 s
 westeurope  m1      voter  no answer    -          -        -         -
 
-1 of 3 voters answer: no majority; m2 has the most of the log
+1 of 3 voters respond: no majority; m2 has the most recent log
 ";
         assert_eq!(shown(&report(), None, Format::Table).unwrap(), table);
         let json = shown(&report(), None, Format::Json).unwrap();
@@ -390,11 +390,11 @@ westeurope  m1      voter  no answer    -          -        -         -
         let recovery = Recovery { cluster_id: 0xabc, revision: 1_000_000_036 };
         let said = shown(&report(), Some(recovery), Format::Table).unwrap();
         let expected = "\
-m2 is a cluster of its own and serves: abc, epoch 1
+m2 is serving as a single-member cluster: abc, epoch 1
 entries known to be committed: 41 before, 47 now
-revision: 32 before, 1000000036 now; all that was before counts as compacted
+revision: 32 before, 1000000036 now; all earlier revisions are compacted
 may be lost: writes that the lost members acknowledged after revision 32 and that never reached m2
-the other members join anew, with empty data directories: see docs/regions.md
+the other members must rejoin with empty data directories: see docs/regions.md
 ";
         assert_eq!(said, expected);
         let json = shown(&report(), Some(recovery), Format::Json).unwrap();
